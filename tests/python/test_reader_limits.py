@@ -130,6 +130,10 @@ class Readers(Cluster):
             fits, over = (self.read(name, start + between.join([b"a"] * n)) for n in self.sizes())
             self.check_only(over, fits, f"more than {self.sizes()[0]:,} columns")
 
+    def test_rows_of_a_table(self) -> None:
+        fits, over = (self.read("a.csv", b"a,\n" * n) for n in self.sizes())
+        self.check_only(over, fits, f"more than {self.sizes()[0]:,} rows")
+
     def test_characters_of_a_heading(self) -> None:
         fits, over = (self.read("a.md", f"# {'病' * n}\na".encode()) for n in self.sizes())
         self.check_only(fits, over, "# 病")

@@ -4,21 +4,23 @@
 //! that refers to them, so that a condition stays in the passage of its rule.
 
 mod numbering;
+mod pages;
 mod styles;
+mod tables;
 
 use std::collections::{HashMap, HashSet};
 
-use roxmltree::Node;
+use roxmltree::{Document, Node};
 
 use super::colour::Colour;
-use super::drawing::{self, Drawings};
+use super::drawing::{self, Drawings, pictures};
 use super::gaps::{Gap, Gaps};
 use super::outline::{Block, flatten};
 use super::package::{Links, Package, Xml, parse};
 use super::script::Look;
 use super::symbols::{self, SymbolFont};
-use super::table::{Cell, Row, Table};
-use super::{Error, equation, numerals};
+
+use super::{Error, Format, equation, nested, numerals};
 use numbering::Numbering;
 use styles::Styles;
 
@@ -34,6 +36,8 @@ struct Reader<'a> {
     fields: Vec<bool>,
     /// Whether the current cell has text that is not bold.
     has_plain_text: bool,
+    /// Whether the last paragraph with text was bold, as a table's title is.
+    follows_bold: bool,
     /// Of the current page, cell or text box.
     background: Colour,
     gaps: &'a mut Gaps,
@@ -68,28 +72,30 @@ pub(super) fn read(file: &[u8], gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
         notes_read: HashMap::new(),
         fields: Vec::new(),
         has_plain_text: false,
+        follows_bold: false,
         background: Colour::WHITE,
         gaps,
     };
 
     // Page headers and footers come first, once each, unless they are only a page number.
+    let (xml, settings) = (package.part(&main)?, package.optional(&links, "settings")?);
+    let (tree, settings) = (parse(&xml)?, parse(&settings)?);
     let mut blocks = Vec::new();
     let mut seen = HashSet::new();
-    for path in links.of_kind("header").chain(links.of_kind("footer")) {
-        let text = flatten(&reader.part(path)?);
+    for path in pages::margins(tree.root_element(), settings.root_element(), &links) {
+        let text = flatten(&reader.part(path, &parse(&package.part(path)?)?)?);
         if text.parse::<u8>().is_err() && seen.insert(text.clone()) {
             blocks.push(Block::Text(text));
         }
     }
-    blocks.extend(reader.part(&main)?);
+    blocks.extend(reader.part(&main, &tree)?);
     Ok(blocks)
 }
 
 impl Reader<'_> {
-    fn part(&mut self, path: &str) -> Result<Vec<Block>, Error> {
+    fn part(&mut self, path: &str, tree: &Document<'_>) -> Result<Vec<Block>, Error> {
         self.links = self.package.links(path)?;
-        let xml = self.package.part(path)?;
-        let tree = parse(&xml)?;
+
         // A floating shape can be behind any text, and that of a header on every page.
         let is_backdrop =
             |node: Node<'_, '_>| matches!(node.name(), "background" | "anchor" | "pict");
@@ -118,7 +124,7 @@ impl Reader<'_> {
                 "tbl" => self.table(node, &mut blocks)?,
                 "tc" => blocks.extend(self.cell(node)?),
                 "oMath" | "oMathPara" => blocks.push(Block::Text(equation::office(node))),
-                "altChunk" => self.gaps.add(Gap::Objects, 1),
+                "altChunk" => self.chunk(node, &mut blocks)?,
                 _ if is_omitted(node) => {}
                 _ => blocks.extend(self.blocks(node)?),
             }
@@ -141,7 +147,12 @@ impl Reader<'_> {
         };
 
         let mut line = Line::default();
+        let had_plain_text = std::mem::take(&mut self.has_plain_text);
         self.inline(node, style.look, &mut line)?;
+        if !line.text.trim().is_empty() {
+            self.follows_bold = !self.has_plain_text;
+        }
+        self.has_plain_text |= had_plain_text;
         // A field that is never closed must not hide the rest of the document.
         self.fields.fill(false);
         // In a table, the number may be all that a cell has.
@@ -186,10 +197,12 @@ impl Reader<'_> {
                     .after
                     .extend(node.attr("string").map(|text| Block::Text(text.to_owned()))),
                 "OLEObject" | "control" => self.gaps.add(Gap::Objects, 1),
-                "chart" | "relIds" | "pic" | "txBody" => {
+                "pic" | "imagedata" => self.picture(node, line),
+                "chart" | "relIds" | "txBody" => {
                     let mut drawings = Drawings {
                         package: self.package,
                         links: &self.links,
+                        layouts: &[],
                         gaps: self.gaps,
                     };
                     drawings.read(node, &mut line.after)?;
@@ -318,66 +331,30 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn table(&mut self, node: Node<'_, '_>, blocks: &mut Vec<Block>) -> Result<(), Error> {
-        let rows = wrapped(node, "tr");
-        // A table of one column is a frame around ordinary text.
-        let is_frame = rows.iter().all(|row| wrapped(*row, "tc").len() == 1);
-        let mut table = Table::default();
-        for row in rows {
-            if row
-                .child("trPr")
-                .is_some_and(|properties| properties.child("del").is_some())
-            {
-                continue;
-            }
-            if is_frame {
-                blocks.extend(self.blocks(row)?);
-            } else {
-                let row = self.row(row, table.rows.last())?;
-                table.rows.push(row);
-            }
-        }
-        table.write(blocks, self.gaps).map(drop)
+    /// A picture in a sentence or in a table's body stands for a word or a value, however small it is.
+    fn picture(&mut self, node: Node<'_, '_>, line: &Line) {
+        let is_below_head = |row: Node<'_, '_>| {
+            row.name() == "tr"
+                && row
+                    .prev_sibling_element()
+                    .is_some_and(|above| above.name() == "tr")
+        };
+        let is_value = !line.text.trim().is_empty() || node.ancestors().any(is_below_head);
+        let is_in_body = !matches!(node.document().root_element().name(), "hdr" | "ftr");
+        // An object's preview is counted with the object.
+        let is_preview = node.ancestors().any(|outer| outer.name() == "object");
+        let counts =
+            pictures::may_hold_text(node) || (is_value && is_in_body && pictures::is_inline(node));
+        self.gaps
+            .add(Gap::Pictures, usize::from(counts && !is_preview));
     }
 
-    fn row(&mut self, node: Node<'_, '_>, above: Option<&Row>) -> Result<Row, Error> {
-        let properties = node.child("trPr").unwrap_or(node);
-        let mut row = Row {
-            cells: Vec::new(),
-            is_head: properties.flag("tblHeader") == Some(true),
-        };
-        let mut column = properties
-            .child("gridBefore")
-            .and_then(|skipped| skipped.number("val"))
-            .unwrap_or(0);
-        for node in wrapped(node, "tc") {
-            let properties = node.child("tcPr").unwrap_or(node);
-            let span = properties
-                .child("gridSpan")
-                .and_then(|span| span.number("val"));
-            self.has_plain_text = false;
-            let mut cell = Cell::new(column, span.unwrap_or(1), &flatten(&self.cell(node)?));
-            cell.is_bold = !self.has_plain_text;
-            column = cell.columns.end;
-
-            let continues = |merge| {
-                cell.text.is_empty()
-                    && properties.child(merge).is_some()
-                    && properties.value(merge) != Some("restart")
-            };
-            match (
-                above.and_then(|row| row.at(cell.columns.start)),
-                row.cells.last_mut(),
-            ) {
-                (_, Some(left)) if continues("hMerge") => left.columns.end = column,
-                (Some(upper), _) if continues("vMerge") => row.cells.push(Cell {
-                    columns: cell.columns,
-                    ..upper.clone()
-                }),
-                _ => row.cells.push(cell),
-            }
-        }
-        Ok(row)
+    /// Reads a file that Word inserts when it opens the document. Report generators write these.
+    fn chunk(&mut self, node: Node<'_, '_>, blocks: &mut Vec<Block>) -> Result<(), Error> {
+        let path = self.links.target(node, "id")?;
+        let named = Format::of(path).unwrap_or_default();
+        blocks.extend(nested::read(named, &self.package.bytes(path)?, self.gaps));
+        Ok(())
     }
 }
 
@@ -392,16 +369,4 @@ fn is_omitted(node: Node<'_, '_>) -> bool {
         }
         _ => false,
     }
-}
-
-/// The rows of a table or the cells of a row, including those within content controls.
-fn wrapped<'a, 'x>(parent: Node<'a, 'x>, name: &str) -> Vec<Node<'a, 'x>> {
-    let within = |child: Node<'a, 'x>| {
-        if child.name() == name {
-            vec![child]
-        } else {
-            wrapped(child, name)
-        }
-    };
-    parent.children().flat_map(within).collect()
 }

@@ -1,5 +1,8 @@
 //! Reads DrawingML: the shapes, tables, charts and diagrams of slides, which Word and Excel also embed.
 
+mod order;
+pub(super) mod pictures;
+
 use std::collections::BTreeMap;
 
 use roxmltree::Node;
@@ -10,16 +13,21 @@ use super::outline::{Block, flatten};
 use super::package::{Links, Package, Xml, parse};
 use super::script::{Look, Script};
 use super::symbols::{self, SymbolFont};
-use super::table::{Cell, Row, Table};
+use super::table::{Cell, Row, Writer};
 use super::{Error, equation, number_format, numerals};
 
-/// A smaller picture is taken for a logo or a seal: 50 cm², at 360,000 units to a centimetre.
-const PICTURE_AREA: f64 = 50.0 * 360_000.0 * 360_000.0;
+/// The two styles of PowerPoint's tables that do not set off a first row.
+const PLAIN_TABLE_STYLES: [&str; 2] = [
+    "{2D5ABB26-0587-4C30-8999-92F81FD0307C}",
+    "{5940675A-B579-460E-94D1-54222C63F5DA}",
+];
 
 /// The drawings of one part.
 pub(super) struct Drawings<'a, 'file> {
     pub package: &'a Package<'file>,
     pub links: &'a Links,
+    /// A slide's layout and master.
+    pub layouts: &'a [Node<'a, 'a>],
     pub gaps: &'a mut Gaps,
 }
 
@@ -44,6 +52,7 @@ pub(super) fn part(
     Drawings {
         package,
         links,
+        layouts: &[],
         gaps,
     }
     .read(parse(&package.part(path)?)?.root_element(), blocks)
@@ -71,14 +80,13 @@ impl Drawings<'_, '_> {
             ("txBody", _) => blocks.extend(self.paragraphs(node)),
             ("tbl", _) => self.table(node, blocks)?,
             ("oleObj", _) => self.gaps.add(Gap::Objects, 1),
-            ("pic", _) => {
-                let area = node
-                    .descendants()
-                    .find_map(|size| Some(size.number::<f64>("cx")? * size.number::<f64>("cy")?));
-                self.gaps.add(
-                    Gap::Pictures,
-                    usize::from(area.is_none_or(|area| area > PICTURE_AREA)),
-                );
+            ("pic", _) => self
+                .gaps
+                .add(Gap::Pictures, pictures::may_hold_text(node).into()),
+            ("spTree" | "grpSp", _) => {
+                for shape in order::sorted(node, self.layouts) {
+                    self.read(shape, blocks)?;
+                }
             }
             ("chart", _) => {
                 let xml = self.package.part(self.links.target(node, "id")?)?;
@@ -166,32 +174,48 @@ impl Drawings<'_, '_> {
     }
 
     fn table(&mut self, node: Node<'_, '_>, blocks: &mut Vec<Block>) -> Result<(), Error> {
-        let expects_head = node
-            .child("tblPr")
-            .is_some_and(|properties| properties.is_set("firstRow"));
-        let mut table = Table {
-            expects_head,
-            ..Table::default()
+        let properties = node.child("tblPr").unwrap_or(node);
+        let style = properties.child("tableStyleId").and_then(|id| id.text());
+        let is_styled = |part| {
+            properties.is_set(part) && style.is_some_and(|id| !PLAIN_TABLE_STYLES.contains(&id))
         };
-        for row in node.all("tr") {
+        let mut writer = Writer::below_titles(blocks, false);
+        writer.expects_head = properties.is_set("firstRow");
+
+        let mut above = Row::default();
+        for (index, row) in node.all("tr").enumerate() {
             let mut cells = Vec::new();
-            for (column, cell) in row
+            for (column, node) in row
                 .all("tc")
                 .enumerate()
                 .filter(|(_, cell)| !cell.is_set("hMerge"))
             {
-                cells.push(match table.rows.last().and_then(|row| row.at(column)) {
-                    Some(upper) if cell.is_set("vMerge") => upper.clone(),
-                    _ => Cell::new(
-                        column,
-                        cell.number("gridSpan").unwrap_or(1),
-                        &flatten(&self.paragraphs(cell)),
-                    ),
-                });
+                let mut cell = match above.at(column) {
+                    Some(upper) if node.is_set("vMerge") => upper.clone(),
+                    _ => self.cell(node, column),
+                };
+                cell.is_bold |=
+                    (index == 0 && is_styled("firstRow")) || (column == 0 && is_styled("firstCol"));
+                cells.push(cell);
             }
-            table.rows.push(Row::new(cells));
+            above = Row::new(cells);
+            writer.push(above.clone(), blocks, self.gaps)?;
         }
-        table.write(blocks, self.gaps).map(drop)
+        writer.finish(blocks, self.gaps).map(drop)
+    }
+
+    fn cell(&mut self, node: Node<'_, '_>, column: usize) -> Cell {
+        let texts = node.descendants().filter(|text| text.name() == "t");
+        let mut runs = texts.filter_map(|text| text.parent());
+        let text = flatten(&self.paragraphs(node));
+        Cell {
+            is_bold: runs.all(|run| run.child("rPr").is_some_and(|look| look.is_set("b"))),
+            is_shaded: node
+                .child("tcPr")
+                .and_then(fill)
+                .is_some_and(|colour| colour != Colour::WHITE),
+            ..Cell::new(column, node.number("gridSpan").unwrap_or(1), &text)
+        }
     }
 
     /// A chart's titles, and the values that it keeps a copy of.

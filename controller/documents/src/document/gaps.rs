@@ -162,8 +162,8 @@ impl Gap {
             ),
             Self::TableHeads => (
                 "table_heads",
-                "tables whose first row may or may not name the columns",
-                "check them with `izar knowledge read`, and make a head bold",
+                "tables whose first row, or a later one, may or may not name the columns",
+                "check them with `izar knowledge read`, and make each head bold, with a name for every column",
             ),
             Self::White => (
                 "white_text",
@@ -197,7 +197,7 @@ impl Gap {
             ),
             Self::Pictures => (
                 "pictures",
-                "large pictures",
+                "pictures that may hold text",
                 "any text in them needs OCR; a `vision_model` reads only pages with little typed text",
             ),
             Self::Comments => ("comments", "comments", LEFT_OUT),

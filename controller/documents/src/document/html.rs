@@ -1,13 +1,15 @@
 //! Reads HTML as a browser shows it, without running scripts or fetching anything.
 
+mod rules;
 mod styles;
+mod tables;
 
 use scraper::{ElementRef, Html};
 
 use super::gaps::{Gap, Gaps};
 use super::outline::{Block, flatten};
 use super::script::{Look, Script};
-use super::table::{Cell, Row, Table};
+
 use super::{Error, equation, numerals, symbols};
 use styles::{Style, Styles};
 
@@ -25,6 +27,10 @@ struct Reader<'a> {
     counter: (i64, i64),
     /// Whether the current cell has text that is not bold.
     has_plain_text: bool,
+    /// Whether the current paragraph has.
+    is_line_plain: bool,
+    /// Whether the last paragraph was bold or a caption, as a table's title is.
+    follows_title: bool,
     depth: usize,
 }
 
@@ -38,6 +44,8 @@ pub(super) fn read(source: &str, gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
         marker: String::new(),
         counter: (1, 1),
         has_plain_text: false,
+        is_line_plain: false,
+        follows_title: false,
         depth: 0,
     };
     let style = reader.styles.root(page.root_element());
@@ -118,7 +126,9 @@ impl Reader<'_> {
     }
 
     fn text(&mut self, text: &str, style: &Style) {
-        self.has_plain_text |= !style.look.is_bold && !text.trim().is_empty();
+        let is_plain = !style.look.is_bold && !text.trim().is_empty();
+        self.has_plain_text |= is_plain;
+        self.is_line_plain |= is_plain;
         if style.keeps_spaces {
             return style.look.write(text, &mut self.line, self.gaps);
         }
@@ -141,11 +151,13 @@ impl Reader<'_> {
 
     fn end_paragraph(&mut self) {
         if !self.line.trim().is_empty() {
+            self.follows_title = !self.is_line_plain;
             self.blocks.push(Block::Text(
                 std::mem::take(&mut self.marker) + self.line.trim(),
             ));
         }
         self.line.clear();
+        self.is_line_plain = false;
     }
 
     fn input(&mut self, input: ElementRef<'_>, style: &Style) {
@@ -200,80 +212,6 @@ impl Reader<'_> {
         self.marker.clear();
         Ok(())
     }
-
-    fn table(&mut self, element: ElementRef<'_>, style: &Style) -> Result<(), Error> {
-        if is_layout(element) {
-            return self.children(element, style);
-        }
-        let mut table = Table::default();
-        let mut groups: Vec<_> = element.child_elements().collect();
-        groups.sort_by_key(|group| group.value().name() == "tfoot");
-        for group in groups {
-            let style = self.styles.apply(group, style);
-            if !matches!(group.value().name(), "thead" | "tbody" | "tfoot") {
-                self.element(group, &style)?;
-                self.end_paragraph();
-                continue;
-            }
-            let mut spanning = Vec::new();
-            for row in group
-                .child_elements()
-                .filter(|row| row.value().name() == "tr")
-            {
-                let mut row = self.row(row, &style, &mut spanning)?;
-                row.is_head |= group.value().name() == "thead";
-                table.rows.push(row);
-            }
-        }
-        table.write(&mut self.blocks, self.gaps).map(drop)
-    }
-
-    /// `spanning` has the cells that reach down from earlier rows, and how many rows each has left.
-    fn row(
-        &mut self,
-        element: ElementRef<'_>,
-        style: &Style,
-        spanning: &mut Vec<(Cell, usize)>,
-    ) -> Result<Row, Error> {
-        let row_style = self.styles.apply(element, style);
-        spanning.sort_by_key(|(cell, _)| cell.columns.start);
-        let from_above = Row::new(spanning.iter().map(|(cell, _)| cell.clone()).collect());
-        let mut row = Row {
-            is_head: true,
-            ..from_above.clone()
-        };
-        let mut column = 0;
-        for child in element
-            .child_elements()
-            .filter(|child| matches!(child.value().name(), "td" | "th"))
-        {
-            let style = self.styles.apply(child, &row_style);
-            self.has_plain_text = false;
-            let text = flatten(&self.inside(child, &style)?);
-            if style.is_removed {
-                continue;
-            }
-            while let Some(taken) = from_above.at(column) {
-                column = taken.columns.end;
-            }
-            let mut cell = Cell::new(column, number(child, "colspan").unwrap_or(1), &text);
-            cell.is_bold = !self.has_plain_text;
-            row.is_head &= child.value().name() == "th" || (column == 0 && text.is_empty());
-            column = cell.columns.end;
-            match number(child, "rowspan") {
-                None | Some(1) => {}
-                Some(0) => spanning.push((cell.clone(), usize::MAX)),
-                Some(rows) => spanning.push((cell.clone(), rows)),
-            }
-            row.cells.push(cell);
-        }
-        spanning.retain_mut(|(_, rows)| {
-            *rows -= 1;
-            *rows > 0
-        });
-        row.cells.sort_by_key(|cell| cell.columns.start);
-        Ok(row)
-    }
 }
 
 /// A raised number that links to a place on its page is the mark of a note.
@@ -290,16 +228,6 @@ fn is_note_mark(outer: ElementRef<'_>) -> bool {
             && raised.text().eq(link.text())
             && raised.text().collect::<String>().parse::<u16>().is_ok()
     })
-}
-
-/// Whether a table only arranges a page, as on older intranets.
-fn is_layout(table: ElementRef<'_>) -> bool {
-    let mut names = table
-        .descendent_elements()
-        .skip(1)
-        .map(|child| child.value().name());
-    let telling = names.find(|name| matches!(*name, "th" | "thead" | "table" | "h1" | "h2" | "h3"));
-    table.attr("role") == Some("presentation") || !matches!(telling, None | Some("th" | "thead"))
 }
 
 fn number<T: std::str::FromStr>(element: ElementRef<'_>, attribute: &str) -> Option<T> {

@@ -7,6 +7,7 @@ mod office;
 mod pdf;
 mod scan;
 mod sheets;
+mod tables;
 mod text;
 
 use rand::prelude::*;

@@ -79,6 +79,15 @@ impl<'a> Styles<'a> {
         })
     }
 
+    /// The rules of a table's style for a part such as `firstRow`, the strongest last.
+    pub fn table_part(&self, properties: Node<'_, '_>, part: &str) -> Vec<Node<'a, 'a>> {
+        let styles = self.lineage(properties.value("tblStyle").unwrap_or(""));
+        let rules = styles.flat_map(|style| style.all("tblStylePr"));
+        rules
+            .filter(|rule| rule.attr("type") == Some(part))
+            .collect()
+    }
+
     /// A style's ancestors, then the style itself.
     fn lineage(&self, id: &str) -> impl Iterator<Item = Node<'a, 'a>> {
         let styles =
@@ -127,7 +136,7 @@ fn heading(name: &str) -> Option<usize> {
         .ok()
 }
 
-fn shading(properties: Node<'_, '_>) -> Option<Colour> {
+pub(super) fn shading(properties: Node<'_, '_>) -> Option<Colour> {
     let shading = properties.child("shd")?;
     match shading.attr("val") {
         Some("nil") => None,

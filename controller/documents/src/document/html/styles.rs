@@ -2,8 +2,11 @@
 //!
 //! Only the page's own style sheets count, without their conditional rules.
 
-use scraper::{ElementRef, Html, Selector};
+use std::rc::Rc;
 
+use scraper::{ElementRef, Html};
+
+use super::rules::{Rules, Scope};
 use crate::document::colour::Colour;
 use crate::document::script::{Look, Script};
 use crate::document::symbols::SymbolFont;
@@ -39,11 +42,11 @@ pub(super) struct Style {
     /// Fully translucent, or far outside of the page.
     is_unseen: bool,
     has_boxes: bool,
+    scope: Scope,
 }
 
 pub(super) struct Styles {
-    /// Selectors with their declarations, the most specific last.
-    rules: Vec<(Selector, String)>,
+    rules: Rules,
     /// Whether rules that are not read, or boxes that overlap, may colour a text or its background.
     is_partial: bool,
 }
@@ -67,21 +70,16 @@ impl Styles {
                 if !RELEVANT.iter().any(|word| declarations.contains(word)) {
                     continue;
                 }
-                for text in selectors.split(',') {
-                    let specificity = (
-                        declarations.contains("!important"),
-                        text.matches('#').count(),
-                        text.matches(['.', '[', ':']).count(),
-                    );
-                    if let Ok(selector) = Selector::parse(text) {
-                        rules.push((specificity, (selector, declarations.clone())));
-                    }
-                }
+                let declarations: Rc<str> = declarations.into();
+                rules.extend(
+                    selectors
+                        .split(',')
+                        .map(|text| (text.to_owned(), Rc::clone(&declarations))),
+                );
             }
         }
-        rules.sort_by_key(|(specificity, _)| *specificity);
         Self {
-            rules: rules.into_iter().map(|(_, rule)| rule).collect(),
+            rules: Rules::new(rules),
             is_partial,
         }
     }
@@ -90,22 +88,18 @@ impl Styles {
     pub fn root(&self, html: ElementRef<'_>) -> Style {
         let mut style = Style::default();
         (style.look.colour, style.look.background) = (Colour::BLACK, Colour::WHITE);
-        let own = self.apply(html, &style).look;
-        (style.look.colour, style.look.background) = (own.colour, own.background);
+        let own = self.apply(html, &style);
+        (style.look.colour, style.look.background) = (own.look.colour, own.look.background);
+        style.scope = own.scope;
         style
     }
 
     pub fn apply(&self, element: ElementRef<'_>, parent: &Style) -> Style {
         let mut style = Style::by_default(element, parent);
         let inline = element.attr("style").unwrap_or("").to_ascii_lowercase();
-        let matching = self
-            .rules
-            .iter()
-            .filter(|(selector, _)| selector.matches(&element));
-        for declarations in matching
-            .map(|(_, declarations)| declarations)
-            .chain([&inline])
-        {
+        let (matching, scope) = self.rules.matching(element, &parent.scope);
+        style.scope = scope;
+        for declarations in matching.into_iter().chain([&*inline]) {
             for (property, value) in declarations
                 .split(';')
                 .filter_map(|one| one.split_once(':'))
@@ -183,6 +177,7 @@ impl Style {
                 self.is_unseen |= amount(value).is_some_and(|shift| shift <= -999.0)
             }
             ("font" | "font-size", _) => {
+                self.look.is_bold |= value.split(' ').any(|word| word == "bold");
                 self.look.is_tiny = amount(value) == Some(0.0) || matches!(value, "1px" | "1pt")
             }
             ("color", "transparent") => self.look.colour = self.look.background,
@@ -194,7 +189,8 @@ impl Style {
             }
             ("vertical-align", "super" | "sub") => self.look.script = Script::named(value),
             ("font-weight", _) => {
-                self.look.is_bold = matches!(value, "bold" | "600" | "700" | "800" | "900")
+                self.look.is_bold =
+                    matches!(value, "bold" | "bolder" | "600" | "700" | "800" | "900")
             }
             ("font-family", _) => {
                 self.look.font = value.split(',').next().and_then(SymbolFont::named)

@@ -2,7 +2,8 @@
 //!
 //! A caption that outlives its rows states something false, so in doubt an earlier one ends.
 
-use super::{Cell, Row, words};
+use super::words::{self, NUMERALS};
+use super::{Cell, Row};
 use crate::document::outline::Block;
 
 /// Lower levels are for what stands above a table.
@@ -33,7 +34,7 @@ impl Captions {
             words::is_title(&cell.text)
                 || !(words::is_prose(&cell.text)
                     || has_value(&cell.text)
-                    || !cell.text.contains(char::is_alphanumeric))
+                    || cell.text.starts_with(['`', '-', '=', '_']))
         };
         let is_list = cells.iter().filter(|cell| is_title(cell)).count() > TITLES;
         let mut titles = Vec::new();
@@ -75,8 +76,9 @@ impl Captions {
         }
         let mut is_nested = false;
         for cell in cells {
-            let is_section = is_set_off(&cell, next)
-                || (self.has_plain_sections && !words::are_alike(&cell.text, &next.text));
+            let is_record =
+                words::are_alike(&cell.text, &next.text) || cell.text.contains([',', ';', '|']);
+            let is_section = is_set_off(&cell, next) || (self.has_plain_sections && !is_record);
             if words::is_unit(&cell.text) && has_value(&cell.text) {
                 self.unit = Some(cell.text);
             } else if is_section && !words::is_prose(&cell.text) && self.sections.len() <= TITLES {
@@ -153,6 +155,58 @@ impl Captions {
     }
 }
 
+/// Removes the paragraphs at the end that are a table's title or unit.
+pub(super) fn take_above(blocks: &mut Vec<Block>, mut is_set_off: bool) -> Vec<Cell> {
+    let mut cells = Vec::new();
+    while let Some(Block::Text(text)) = blocks.last() {
+        if !text.trim().is_empty() {
+            let is_unit = words::is_unit(text) && !text.contains("; ");
+            let is_line = !words::is_prose(text) && !has_value(text) && !text.ends_with('.');
+            if cells.len() == TITLES
+                || !(is_unit || words::is_title(text) || (is_set_off && is_line))
+            {
+                break;
+            }
+            cells.insert(0, Cell::new(0, 1, text));
+            // A title stands above its unit.
+            is_set_off = is_unit;
+        }
+        blocks.pop();
+    }
+    cells
+}
+
+/// Makes one cell of a section's name that has several, in a table of `width` columns. Exports repeat it
+/// in every column, and Chinese tables give its number a column of its own.
+pub(super) fn merge(row: &mut Row, width: usize) {
+    let first = row.first();
+    let bare = first.trim_matches(['(', '（', ')', '）', '、']);
+    let is_numeral = !bare.is_empty() && bare.chars().all(|c| NUMERALS.contains(c));
+    let is_name =
+        || first.chars().count() > 1 && !words::has_digit(first) && !words::is_placeholder(first);
+    let text = match &row.cells[..] {
+        [number, name]
+            if is_numeral
+                && number.columns.end == name.columns.start
+                && name.columns.end < width =>
+        {
+            let separator = if bare == first { "、" } else { "" };
+            format!("{first}{separator}{}", name.text)
+        }
+        [_, _, _, ..]
+            if row.columns() == (0..width)
+                && row.texts().all(|text| text == first)
+                && is_name() =>
+        {
+            first.to_owned()
+        }
+        _ => return,
+    };
+    let columns = row.columns();
+    row.cells.truncate(1);
+    (row.cells[0].text, row.cells[0].columns) = (text, columns);
+}
+
 /// Whether a row of one cell differs from a record that only lacks its values.
 pub(super) fn is_set_off(cell: &Cell, label: &Cell) -> bool {
     cell.columns.len() > label.columns.len()
@@ -188,7 +242,7 @@ fn look(cell: &Cell) -> [bool; 5] {
 /// As in `二、贷款` or `（二）贷款`.
 fn is_numbered(text: &str) -> bool {
     let text = text.trim_start_matches(['(', '（']);
-    let rest = text.trim_start_matches(|c| "一二三四五六七八九十".contains(c));
+    let rest = text.trim_start_matches(|c| NUMERALS.contains(c));
     rest.len() < text.len() && rest.starts_with(['、', ')', '）'])
 }
 

@@ -46,18 +46,19 @@ impl<'a> Body<'a> {
         Self(records(rows).take(SAMPLE).collect())
     }
 
-    /// Splits off the first row that may be another head, and what follows it.
-    pub fn until_next_head(&self) -> (Self, Option<&'a Row>) {
-        let is_head = |pair: &[&'a Row]| {
+    pub fn until_gap(rows: &'a [Row]) -> Self {
+        let run = rows.iter().take_while(|row| !row.cells.is_empty());
+        Self::of(&rows[..run.take(SAMPLE).count()])
+    }
+
+    /// The index of the first row that may be another head.
+    pub fn next_head(&self) -> Option<usize> {
+        self.0.windows(2).position(|pair| {
             let (row, next) = (pair[0], Self(vec![pair[1]]));
             let stands_out =
                 (row.is_head && !pair[1].is_head) || (row.is_bold() && !pair[1].is_bold());
-            (stands_out || next.contrast(row) > 0) && !next.has_values(row) && !has_placeholder(row)
-        };
-        match self.0.windows(2).position(is_head) {
-            Some(end) => (Self(self.0[..end].to_vec()), Some(self.0[end])),
-            None => (Self(self.0.clone()), None),
-        }
+            !next.has_values(row) && !has_placeholder(row) && (stands_out || next.contrast(row) > 0)
+        })
     }
 
     /// The texts below a cell.
@@ -155,6 +156,27 @@ pub(super) fn known_names(row: &Row) -> usize {
 pub(super) fn is_mostly_names(row: &Row) -> bool {
     let known = known_names(row);
     known > 1 && 2 * known >= row.cells.len()
+}
+
+/// Whether two rows have the same names in two languages.
+pub(super) fn is_translation(upper: &Row, lower: &Row) -> bool {
+    upper.cells.len() == lower.cells.len()
+        && upper.texts().all(str::is_ascii) != lower.texts().all(str::is_ascii)
+        && is_mostly_names(upper)
+        && is_mostly_names(lower)
+}
+
+/// Whether two rows begin with things of one kind, as `甲药` and `乙药`, or `Ward 1` and `Ward 2` are.
+pub(super) fn are_peers(one: &Row, other: &Row) -> bool {
+    let (one, other) = (one.first(), other.first());
+    let ending = |text: &str| {
+        text.chars()
+            .last()
+            .filter(|c| c.is_alphabetic() && !c.is_ascii())
+    };
+    let has_same_ending =
+        ending(one).is_some() && ending(one) == ending(other) && !other.ends_with(one);
+    are_alike(one, other) || (has_same_ending && !words::is_name(one))
 }
 
 /// The first cell is left out, because a corner may hold a stroke.

@@ -6,7 +6,16 @@ use super::{Cell, Row};
 
 /// Whether labels and values alternate in a row, by their emphasis or their words.
 pub(super) fn has_pairs(row: &Row) -> bool {
-    has_worded_pairs(row) || all_pairs(row, is_set_off)
+    has_worded_pairs(row) || has_set_off_pairs(row)
+}
+
+pub(super) fn has_set_off_pairs(row: &Row) -> bool {
+    all_pairs(row, is_set_off)
+}
+
+/// Whether every other cell may be a label, although nothing says so.
+pub(super) fn may_be_pairs(row: &Row) -> bool {
+    row.cells.len().is_multiple_of(2) && !row.texts().step_by(2).any(has_digit)
 }
 
 /// Whether they alternate by their words alone. In a table with a head, any column may be bold.
@@ -24,7 +33,21 @@ pub(super) fn is_self_labelled(row: &Row) -> bool {
 
 /// Whether a row is part of a form, although some of its labels may be unusual or have no value.
 pub(super) fn is_field(row: &Row) -> bool {
-    is_name(row.first()) || row.texts().any(has_colon) || has_pairs(row)
+    is_name(row.first()) || is_self_labelled(row) || has_pairs(row)
+}
+
+/// Whether a row has its labels where the next one has, although some of its values may be missing.
+pub(super) fn share_form(row: &Row, next: &Row) -> bool {
+    let is_label = |cell: &Cell| cell.is_bold || is_name(&cell.text) || ends_with_colon(cell);
+    let agrees = |(index, field): (usize, &Cell)| match row.overlapping(field) {
+        [] => index % 2 == 1,
+        [cell] => is_label(cell) == (index % 2 == 0),
+        _ => false,
+    };
+    !row.is_head
+        && next.cells.len() > 2
+        && has_pairs(next)
+        && next.cells.iter().enumerate().all(agrees)
 }
 
 /// Whether the first column is set off from the others, in a row and in all below it.
@@ -61,6 +84,6 @@ fn is_set_off(label: &Cell, value: &Cell) -> bool {
     (label.is_bold && !value.is_bold) || (label.is_shaded && !value.is_shaded)
 }
 
-fn ends_with_colon(cell: &Cell) -> bool {
+pub(super) fn ends_with_colon(cell: &Cell) -> bool {
     cell.text.ends_with([':', '：'])
 }

@@ -59,14 +59,14 @@ pub(super) fn subdivides(upper: &Row, lower: &Row) -> bool {
 fn continues(upper: &Row, lower: &Row, body: &Body<'_>, shares_emphasis: bool) -> bool {
     let (upper_left, lower_left) = (upper.columns().start, lower.columns().start);
     // The corner of a head is merged downwards, or filled in only one of its rows.
-    let has_one_corner = upper_left != lower_left || upper.first() == lower.first();
+    let is_merged = upper.first() == lower.first();
+    let has_one_corner = is_merged || upper_left != lower_left;
     let is_section = lower.cells.len() == 1 && lower_left <= upper_left;
     let is_form = labels::has_worded_pairs(upper) && !has_one_corner;
     if is_section || is_form || words::is_unit(lower.first()) {
         return false;
     }
-    let skipped = usize::from(upper.first() == lower.first());
-    let mut own = lower.texts().skip(skipped).peekable();
+    let mut own = lower.texts().skip(usize::from(is_merged)).peekable();
     if own.peek().is_some() && own.all(words::is_measure) {
         return true;
     }
@@ -74,32 +74,32 @@ fn continues(upper: &Row, lower: &Row, body: &Body<'_>, shares_emphasis: bool) -
     let subdivides = subdivides(upper, lower);
     if body.has_numbers(lower) {
         let is_total = lower_left <= upper_left && words::is_total(lower.first());
-        let is_own_row = lower_left < upper_left && !evidence::is_scale(lower);
-        let ends_corner = body.0[0].first() != lower.first();
-        let is_marked_filler = shares_emphasis && lower.is_head && has_one_corner && !is_own_row;
+        let is_named_scale = evidence::is_scale(lower) && words::is_name(lower.first());
+        let is_in_corner = has_one_corner && (lower_left >= upper_left || is_named_scale);
         return !is_total
-            && (is_marked_filler
-                || (subdivides
-                    && (shares_emphasis || (has_one_corner && !is_own_row && ends_corner))));
+            && match shares_emphasis {
+                true => subdivides || (lower.is_head && is_in_corner),
+                false => subdivides && is_in_corner && body.0[0].first() != lower.first(),
+            };
     }
+    let has_names = || body.contrast(lower) > 0 || evidence::is_mostly_names(lower);
     if shares_emphasis {
-        return has_one_corner || subdivides || !evidence::has_placeholder(lower);
+        let is_record = lower.cells.len() < upper.cells.len()
+            || evidence::has_placeholder(lower)
+            || evidence::are_peers(lower, body.0[0]);
+        return has_one_corner || subdivides || (!is_record && (lower.is_head || has_names()));
     }
     if body.has_values(lower) || evidence::has_placeholder(lower) {
         return false;
     }
-    let contrast = body.contrast(lower);
-    let is_translation = evidence::is_mostly_names(upper)
-        && evidence::is_mostly_names(lower)
-        && upper.cells.len() == lower.cells.len()
-        && upper.first().is_ascii() != lower.first().is_ascii();
-    is_translation
-        || (subdivides && (has_one_corner || contrast > 0 || evidence::is_mostly_names(lower)))
-        || (has_one_corner && contrast > 0)
+    evidence::is_translation(upper, lower)
+        || (subdivides && (has_one_corner || has_names()))
+        || (has_one_corner && body.contrast(lower) > 0 && !evidence::are_peers(lower, body.0[0]))
 }
 
 /// CSV cannot merge cells, so the name of a group stands only above its first column. It reaches to the
-/// next group if the names below repeat with the groups, or if every other name is in the upper row.
+/// next group if the names below repeat with the groups, if every other name is in the upper row, or if
+/// each group has room for several names.
 fn widened(upper: &Row, lower: &Row) -> Row {
     let mut upper = upper.clone();
     let below = |group: &Cell| lower.at(group.columns.start).map(|name| &*name.text);
@@ -108,7 +108,16 @@ fn widened(upper: &Row, lower: &Row) -> Row {
     let is_top_aligned = upper.columns().start < lower.columns().start
         && upper.at(lower.columns().start).is_some()
         && !lower.texts().all(words::is_measure);
-    if (repeats || is_top_aligned) && upper.cells.iter().all(|cell| cell.columns.len() == 1) {
+    let has_room = |group: &Cell| {
+        let next = group.columns.end;
+        group.columns.start > lower.columns().start
+            && upper.at(next).is_none()
+            && lower.at(next).is_some()
+    };
+    let is_spaced = !upper.is_head && upper.cells.len() > 1 && upper.cells.iter().all(has_room);
+    if (repeats || is_top_aligned || is_spaced)
+        && upper.cells.iter().all(|cell| cell.columns.len() == 1)
+    {
         let mut end = lower.columns().end;
         for group in upper.cells.iter_mut().rev() {
             if below(group).is_some() {

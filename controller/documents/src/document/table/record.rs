@@ -38,7 +38,13 @@ pub(super) fn by_label(row: &Row) -> String {
     pairs.iter().map(pair).collect::<Vec<_>>().join("; ")
 }
 
-pub(super) fn by_name(row: &Row, head: &Head) -> Result<Named, Error> {
+pub(super) fn by_name(row: &Row, head: &Head, columns: &BTreeSet<usize>) -> Result<Named, Error> {
+    if row.cells.iter().any(|cell| straddles(cell, &head.levels)) {
+        return Ok(Named {
+            text: by_place(row, columns),
+            is_doubtful: true,
+        });
+    }
     let left = head
         .levels
         .iter()
@@ -54,7 +60,7 @@ pub(super) fn by_name(row: &Row, head: &Head) -> Result<Named, Error> {
         let start = text.len();
         let is_label = cell.columns.start < left || (head.has_label && cell.columns.start == left);
         if !is_label {
-            is_doubtful |= write_name(cell, &head.levels, &mut text);
+            write_name(cell, &head.levels, &mut text);
             if text.len() == start {
                 text += &format!("#{}", cell.columns.start + 1);
                 is_doubtful = true;
@@ -71,8 +77,15 @@ pub(super) fn by_name(row: &Row, head: &Head) -> Result<Named, Error> {
     Ok(Named { text, is_doubtful })
 }
 
-/// Appends the names above a cell. Returns whether it lies across the border of two, filling neither.
-fn write_name(cell: &Cell, levels: &[Row], text: &mut String) -> bool {
+/// Whether a cell reaches into another name's column without filling it, so its row has other columns.
+fn straddles(cell: &Cell, levels: &[Row]) -> bool {
+    let mut names = levels.iter().rev().map(|level| level.overlapping(cell));
+    matches!(names.find(|names| !names.is_empty()), Some([first, .., last])
+        if first.columns.start < cell.columns.start || last.columns.end > cell.columns.end)
+}
+
+/// Appends the names above a cell.
+fn write_name(cell: &Cell, levels: &[Row], text: &mut String) {
     let start = text.len();
     let mut upper: &[Cell] = &[];
     for names in levels.iter().map(|level| level.overlapping(cell)) {
@@ -89,9 +102,8 @@ fn write_name(cell: &Cell, levels: &[Row], text: &mut String) -> bool {
                 0 => text.push(' '),
                 _ => text.push_str(", "),
             }
-            text.push_str(&name.text);
+            text.push_str(name.text.trim_end_matches([':', '：']));
         }
         upper = names;
     }
-    matches!(upper, [first, .., last] if first.columns.start < cell.columns.start || last.columns.end > cell.columns.end)
 }

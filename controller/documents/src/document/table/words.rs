@@ -9,11 +9,11 @@ use std::sync::LazyLock;
 const WORD_BYTES: usize = 48;
 
 /// Endings that often name a column or a form's field, and hardly ever fill one in.
-const NAMES: &str = "名称 姓名 户名 品名 药名 内容 说明 描述 备注 摘要 问题 答案 回答 定义 含义 要求 结果 剂量 用法 用量 规格 \
+const NAMES: &str = "名称 姓名 户名 品名 药名 通用名 英文名 成分 成份 含量 性状 贮藏 包装 本金 利息 内容 说明 描述 备注 摘要 问题 答案 回答 定义 含义 要求 结果 剂量 用法 用量 规格 \
     金额 余额 限额 价格 单价 数量 费用 利率 费率 比例 占比 期限 日期 时间 电话 手机 邮箱 地址 职务 职责 职业 职称 岗位 类型 类别 \
     种类 状态 等级 级别 序号 编号 账号 卡号 单号 工号 床号 号码 代码 编码 住院号 门诊号 项目 科目 指标 单位 范围 上限 下限 标准 \
     性别 年龄 体重 身高 民族 籍贯 学历 血型 科室 部门 机构 病区 诊断 标本 过敏史 适应症 禁忌 有效期 厂家 产地 币种 开户行 药品 \
-    产品 患者 客户 医生 医师 负责人 联系人 经办人 制表人 审核人 申请人 制表 审核 复核 方式 途径 频次 收入 支出 年份 月份 地区 \
+    产品 患者 客户 医生 医师 借款人 贷款人 负责人 联系人 经办人 制表人 审核人 申请人 制表 审核 复核 方式 途径 频次 收入 支出 年份 月份 地区 \
     name value description meaning question answer note notes remark remarks comment comments result dose dosage \
     amount balance price cost fee rate quantity qty count date time year month id code number type category status \
     item unit range limit title address phone email country city region department account currency customer product \
@@ -22,12 +22,16 @@ const NAMES: &str = "名称 姓名 户名 品名 药名 内容 说明 描述 备
 /// What people write in place of a number, or tick on a form. These never name a column alone.
 const VALUES: &str = "- -- --- – — —— / \\ ? . .. ... … * x × √ ✓ n/a na n.a. nd nil null nan none unknown pending tbd \
     negative positive normal avoid contraindicated free waived 无 暂无 未测 未查 未检出 未知 不详 待定 待查 阴性 阳性 禁用 慎用 \
-    忌用 停用 遵医嘱 不适用 不推荐 酌减 免费 免收 面议 同上";
+    忌用 停用 遵医嘱 不适用 不推荐 不宜 不宜使用 禁止 禁止使用 酌减 免费 免收 面议 同上";
 
 const UNITS: &str = "% ‰ g kg mg μg ug ml l mmol/l mg/l g/l mg/kg mmhg cm mm m h min days years usd eur cny rmb $ € ¥ \
     元 万元 亿元 千元 百万元 美元 克 毫克 千克 毫升 天 岁 人 次 个 笔 户 例";
 
+pub(super) const NUMERALS: &str = "一二三四五六七八九十";
+
 static NAME_SET: LazyLock<HashSet<&str>> = LazyLock::new(|| NAMES.split(' ').collect());
+static VALUE_SET: LazyLock<HashSet<&str>> = LazyLock::new(|| VALUES.split(' ').collect());
+static UNIT_SET: LazyLock<HashSet<&str>> = LazyLock::new(|| UNITS.split(' ').collect());
 
 /// Whether a text states the unit of a table's numbers, such as `单位：万元` or `(in thousands)`.
 pub fn is_unit(text: &str) -> bool {
@@ -55,8 +59,7 @@ pub fn is_title(text: &str) -> bool {
         .find_map(|word| text.strip_prefix(word));
     let is_numbered = rest.is_some_and(|rest| {
         let number: String = rest.trim_start().chars().take(3).collect();
-        number.contains(char::is_numeric)
-            || number.starts_with(|c| "一二三四五六七八九十".contains(c))
+        number.contains(char::is_numeric) || number.starts_with(|c| NUMERALS.contains(c))
     });
     let is_named = text.ends_with('表') && !text.ends_with("下表") && !text.contains('，');
     (is_numbered || is_named) && !is_prose(&text)
@@ -75,14 +78,10 @@ pub(super) fn is_name(text: &str) -> bool {
     if text.len() > WORD_BYTES {
         return false;
     }
-    let name = text
-        .split(['(', '（'])
-        .next()
-        .unwrap_or(text)
-        .to_lowercase();
+    let name = text.split(['(', '（']).next().unwrap_or(text).trim_end();
     if name.is_ascii() {
-        let last = name.trim_end().rsplit([' ', '_']).next();
-        return last.is_some_and(|word| NAME_SET.contains(word));
+        let last = name.rsplit([' ', '_']).next();
+        return last.is_some_and(|word| is_among(&NAME_SET, word));
     }
     // Chinese forms stretch short labels with spaces.
     let name = name.replace(' ', "");
@@ -92,12 +91,12 @@ pub(super) fn is_name(text: &str) -> bool {
 
 /// Whether a word stands in for a number.
 pub(super) fn is_placeholder(text: &str) -> bool {
-    is_among(VALUES, text)
+    is_among(&VALUE_SET, text)
 }
 
 /// Whether a text gives the unit of the name above it.
 pub(super) fn is_measure(text: &str) -> bool {
-    (text.starts_with(['(', '（', '[']) && !is_number(text)) || is_among(UNITS, text)
+    (text.starts_with(['(', '（', '[']) && !is_number(text)) || is_among(&UNIT_SET, text)
 }
 
 pub(super) fn is_total(text: &str) -> bool {
@@ -146,6 +145,13 @@ fn shape(text: &str) -> impl Iterator<Item = char> {
         .filter(|c| !c.is_ascii_digit() && !".,' ".contains(*c))
 }
 
-fn is_among(list: &str, text: &str) -> bool {
-    text.len() <= WORD_BYTES && list.split(' ').any(|word| word.eq_ignore_ascii_case(text))
+fn is_among(words: &HashSet<&str>, text: &str) -> bool {
+    if text.len() > WORD_BYTES {
+        return false;
+    }
+    let mut buffer = [0; WORD_BYTES];
+    let word = &mut buffer[..text.len()];
+    word.copy_from_slice(text.as_bytes());
+    word.make_ascii_lowercase();
+    str::from_utf8(word).is_ok_and(|word| words.contains(word))
 }

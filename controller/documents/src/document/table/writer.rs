@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::captions::{self, Captions};
-use super::evidence::Body;
-use super::head::{self, Above, Basis, Head, Verdict};
+use super::evidence::{Body, Emphasis};
+use super::head::{Above, Basis, Head, Verdict, first, later};
 use super::{COLUMNS, Cell, Row, labels, levels, record, words};
 use crate::document::gaps::{Gap, Gaps};
 use crate::document::outline::Block;
@@ -29,9 +29,12 @@ pub struct Context {
 
 #[derive(Default)]
 pub struct Writer {
-    expects_head: bool,
+    /// Whether the format usually has a head, as CSV does.
+    pub expects_head: bool,
     held: Vec<Row>,
     held_bytes: usize,
+    /// How many columns the rows so far have reached.
+    width: usize,
     context: Context,
     above: Above,
     /// Rows of one cell. The next longer row decides whether they are titles, sections or notes.
@@ -47,10 +50,18 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// `expects_head` says that the format usually has a head, as CSV does.
     pub fn new(expects_head: bool) -> Self {
         Self {
             expects_head,
+            ..Self::default()
+        }
+    }
+
+    /// Takes the last paragraphs as captions, if they are the table's title or unit. `is_set_off` says
+    /// that the very last one looks like a title.
+    pub fn below_titles(blocks: &mut Vec<Block>, is_set_off: bool) -> Self {
+        Self {
+            lone: captions::take_above(blocks, is_set_off),
             ..Self::default()
         }
     }
@@ -79,6 +90,8 @@ impl Writer {
         if self.row_count > ROWS {
             return Err(Error::TooLarge("1,048,576 rows in a table"));
         }
+        self.width = self.width.max(row.columns().end);
+        captions::merge(&mut row, self.width);
         row.cells.shrink_to_fit();
         self.held_bytes += size(&row);
         self.held.push(row);
@@ -136,11 +149,11 @@ impl Writer {
             self.above.gap = true;
             return Ok(1);
         }
-        if self.is_lone(rows) {
+        if let Some(cell) = self.lone_cell(rows) {
             if self.lone.len() == LONE_ROWS {
                 self.write_notes(blocks);
             }
-            self.lone.push(row.cells[0].clone());
+            self.lone.push(cell);
             return Ok(1);
         }
 
@@ -164,8 +177,8 @@ impl Writer {
             }
         }
         let verdict = match &self.context.head {
-            Some(head) => head.next(rows, self.above),
-            None => head::first(rows, self.above, self.expects_head),
+            Some(head) => later::judge(head, rows, self.above),
+            None => first::judge(rows, self.above, self.expects_head),
         };
         match verdict {
             Verdict::Head(head) => return Ok(self.begin(head, rows, blocks, gaps)),
@@ -175,17 +188,14 @@ impl Writer {
         self.write_captions(rows, blocks);
         let text = self.record(rows, gaps)?;
         blocks.push(Block::Text(text));
-        self.above = Above {
-            loose_rows: self.above.loose_rows,
-            ..Above::default()
-        };
+        (self.above.gap, self.above.title, self.above.head) = (false, false, false);
         Ok(1)
     }
 
-    /// Whether the first row has one cell, which is neither a column's value nor a group's name.
-    fn is_lone(&self, rows: &[Row]) -> bool {
+    /// The only text of the first row, unless that is a column's value or a group's name.
+    fn lone_cell(&self, rows: &[Row]) -> Option<Cell> {
         let [cell] = &rows[0].cells[..] else {
-            return false;
+            return None;
         };
         let is_indented = self
             .columns
@@ -195,11 +205,15 @@ impl Writer {
             _ if words::is_unit(&cell.text) => false,
             Some(_) if words::is_quantity(&cell.text) => is_indented,
             Some(_) => {
-                is_indented && !cell.is_bold && !self.above.gap && !words::has_colon(&cell.text)
+                is_indented && !(cell.is_bold || self.above.gap || words::has_colon(&cell.text))
             }
             None => is_indented && self.above.loose_rows > 0 && !self.above.gap,
         };
-        !is_value && !(levels::is_group(rows) && levels::take(rows, None).len() > 1)
+        if is_value || (levels::is_group(rows) && levels::take(rows, Emphasis::of(rows)).len() > 1)
+        {
+            return None;
+        }
+        Some(cell.clone())
     }
 
     /// Begins a table below a head, and returns how many rows that has.
@@ -213,7 +227,7 @@ impl Writer {
         if self.context.head.is_some() && (self.above.gap || self.above.title) {
             self.end_table();
         }
-        self.close_loose_rows(head::DETAIL_ROWS, gaps);
+        self.close_loose_rows(first::DETAIL_ROWS, gaps);
         self.context
             .captions
             .begin_table(std::mem::take(&mut self.lone), blocks);
@@ -298,7 +312,7 @@ impl Writer {
                 Ok(format!("{own} (first row: {first})"))
             }
             Some(head) => {
-                let named = record::by_name(row, head)?;
+                let named = record::by_name(row, head, &self.columns)?;
                 if named.is_doubtful {
                     self.doubt(gaps);
                 }
@@ -309,8 +323,11 @@ impl Writer {
                     true => record::by_label(row),
                     false => record::by_place(row, &self.columns),
                 };
+                self.above.headless_rows += 1;
                 if !labels::is_field(row) {
                     self.above.loose_rows += 1;
+                    self.above.has_records |= !labels::may_be_pairs(row)
+                        || (row.cells.len() == 2 && self.above.loose_rows > first::DETAIL_ROWS);
                     self.has_wide_rows |= row.cells.len() > 2;
                 } else if let Some(unit) = text.split("; ").find(|part| words::is_unit(part)) {
                     self.context.captions.unit = Some(unit.to_owned());
@@ -321,10 +338,9 @@ impl Writer {
     }
 
     fn note_columns(&mut self, rows: &[Row]) {
-        let run = rows.iter().take_while(|row| !row.cells.is_empty());
-        let cells = run
-            .take(LONE_ROWS)
-            .filter(|row| row.cells.len() > 1)
+        let cells = Body::until_gap(rows)
+            .0
+            .into_iter()
             .flat_map(|row| &row.cells);
         self.columns.extend(cells.map(|cell| cell.columns.start));
     }

@@ -29,9 +29,10 @@ pub fn docx(body: &str, parts: &[(&str, &str)]) -> Vec<u8> {
     package("word", "document.xml", body, parts)
 }
 
-/// The styles 1 to 3 are a percentage, a date and a coloured cell.
+/// The styles 1 to 4 are a percentage, a date, a coloured cell and a bold one.
 pub fn xlsx(sheet: &str) -> Vec<u8> {
-    let styles = "<cellXfs><xf/><xf numFmtId='10'/><xf numFmtId='14'/><xf fillId='1'/></cellXfs>\
+    let styles = "<cellXfs><xf/><xf numFmtId='10'/><xf numFmtId='14'/><xf fillId='1'/><xf fontId='1'/></cellXfs>\
+        <fonts><font/><font><b/></font></fonts>\
         <fills><fill><patternFill/></fill><fill><gradientFill/></fill></fills>";
     package(
         "xl",
@@ -240,4 +241,97 @@ fn white_text_is_left_out_only_where_its_background_is_known_to_be_white() {
     ] {
         assert_eq!(lines(Format::Html, html), expected, "{html}");
     }
+}
+
+#[test]
+fn the_boxes_of_a_slide_are_read_in_the_order_of_their_places() {
+    let shape = |(text, x, y, width): &(&str, u32, u32, u32)| {
+        format!(
+            "<sp><spPr><xfrm><off x='{x}' y='{y}'/><ext cx='{width}' cy='10'/></xfrm></spPr>\
+            <txBody><p><r><t>{text}</t></r></p></txBody></sp>"
+        )
+    };
+    // Below each other, in two columns, and in two rows.
+    for places in [
+        [(0, 20), (0, 60), (5, 35), (5, 75)],
+        [(0, 20), (41, 20), (0, 60), (41, 60)],
+        [(0, 20), (0, 31), (60, 20), (60, 31)],
+    ] {
+        let texts = ["adults", "children", "500 mg", "125 mg"]
+            .into_iter()
+            .zip(places);
+        let mut boxes: Vec<_> = texts.map(|(text, (x, y))| (text, x, y, 40)).collect();
+        boxes.push(("doses", 0, 0, 100));
+        let slide = format!(
+            "<spTree>{}</spTree>",
+            boxes.iter().map(shape).collect::<String>()
+        );
+        assert_eq!(
+            lines(Format::Pptx, pptx(&slide)),
+            ["doses", "adults", "500 mg", "children", "125 mg"]
+        );
+    }
+}
+
+#[test]
+fn only_the_page_headers_that_word_shows_are_read() {
+    let header = format!("<p>{}</p>", run("", "draft"));
+    for (pages, switch, settings, is_shown) in [
+        ("default", "", "", true),
+        ("first", "", "", false),
+        ("first", "<titlePg/>", "", true),
+        ("even", "", "", false),
+        ("even", "", "<evenAndOddHeaders/>", true),
+    ] {
+        let body = format!(
+            "<p>{}</p><sectPr><headerReference type='{pages}' r:id='header'/>{switch}</sectPr>",
+            run("", "a")
+        );
+        let read = lines(
+            Format::Docx,
+            docx(&body, &[("header", &header), ("settings", settings)]),
+        );
+        assert_eq!(read, ["draft", "a"][usize::from(!is_shown)..], "{body}");
+    }
+}
+
+#[test]
+fn pictures_that_may_hold_text_are_counted_but_seals_are_not() {
+    let old = |style| format!("<pict><shape style='{style}'><imagedata/></shape></pict>");
+    let new = |place, width: u32, height: u32| {
+        format!(
+            "<{place}><pic><ext cx='{}' cy='{}'/></pic></{place}>",
+            width * 360_000,
+            height * 360_000
+        )
+    };
+    for (before, picture, is_counted) in [
+        ("", old("width:420pt;height:560pt"), true),
+        ("", old("width:4cm; height:4cm"), false),
+        ("", new("inline", 14, 1), true),
+        ("", new("inline", 1, 1), false),
+        ("take", new("inline", 1, 1), true),
+        ("signed", new("anchor", 4, 4), false),
+    ] {
+        let body = format!("<p>{}{picture}{}</p>", run("", before), run("", "a"));
+        let read = lines(Format::Docx, docx(&body, &[]));
+        assert_eq!(
+            read.contains(&"!pictures 1".to_owned()),
+            is_counted,
+            "{body}"
+        );
+    }
+}
+
+#[test]
+fn a_file_that_word_inserts_is_read_in_its_place() {
+    let body = format!(
+        "<p>{}</p><altChunk r:id='page.html'/><p>{}</p>",
+        run("", "a"),
+        run("", "c")
+    );
+    assert_eq!(
+        lines(Format::Docx, docx(&body, &[("page.html", "<p>b</p>")])),
+        ["a", "b", "c"]
+    );
 }

@@ -158,3 +158,27 @@ fn signs_that_tex_draws_in_parts_are_whole() {
         ["x ≠ 5°C"]
     );
 }
+
+#[test]
+fn every_kind_of_selector_finds_its_element() {
+    let body = "<html class=top><div id=Main class='box md:flex' data-x='a b'><i></i><p>a<b class=old>b</b></div><b>c</b>";
+    for selector in [
+        ".old",
+        "p>b",
+        "#Main b",
+        ".top p b",
+        ".box > p *",
+        r".md\:flex b",
+        r".\62ox b",
+        "[data-x='a b'] b",
+        "div:not(.none) b",
+        "i + p b",
+    ] {
+        let page = format!("{body}<style>{selector}{{display:none}}</style>");
+        assert_eq!(
+            lines(Format::Html, page),
+            ["a", "c", "!hidden_text 1"],
+            "{selector}"
+        );
+    }
+}

@@ -1,0 +1,143 @@
+//! Finds the rules of a style sheet that match an element, without trying them all.
+//!
+//! Each rule is filed under an id, a class, an attribute or a tag that its element must have. A rule such
+//! as `.note p` is filed under the class, and tried only within elements that have it.
+
+use std::collections::{HashMap, HashSet};
+use std::rc::Rc;
+
+use scraper::{ElementRef, Selector};
+
+/// The rules that an element's ancestors have brought into play.
+pub(super) type Scope = Rc<[usize]>;
+
+#[derive(Default)]
+pub(super) struct Rules {
+    /// Selectors with their declarations, the most specific last.
+    all: Vec<(Selector, Rc<str>)>,
+    by_own_key: HashMap<String, Vec<usize>>,
+    by_outer_key: HashMap<String, Vec<usize>>,
+}
+
+impl Rules {
+    /// Takes selectors with their declarations, in the order of their style sheets.
+    pub fn new(mut rules: Vec<(String, Rc<str>)>) -> Self {
+        // Merged pages repeat their style sheets.
+        let mut seen = HashSet::new();
+        rules.reverse();
+        rules.retain(|rule| seen.insert(rule.clone()));
+        rules.reverse();
+        rules.sort_by_cached_key(|(text, declarations)| {
+            (
+                declarations.contains("!important"),
+                text.matches('#').count(),
+                text.matches(['.', '[', ':']).count(),
+            )
+        });
+
+        let mut filed = Self::default();
+        for (text, declarations) in rules {
+            let Ok(selector) = Selector::parse(&text) else {
+                continue;
+            };
+            let mut keys = keys_of_selector(&text);
+            let own = keys.pop().unwrap_or_default();
+            let is_narrow = |key: &String| key.starts_with(['#', '.', '[']);
+            let list = match keys.into_iter().rfind(is_narrow) {
+                Some(outer) if !is_narrow(&own) && !text.contains(['+', '~']) => {
+                    filed.by_outer_key.entry(outer)
+                }
+                _ => filed.by_own_key.entry(own),
+            };
+            list.or_default().push(filed.all.len());
+            filed.all.push((selector, declarations));
+        }
+        filed
+    }
+
+    /// Returns the declarations for an element, the most specific last, and the scope of its children.
+    pub fn matching(&self, element: ElementRef<'_>, scope: &Scope) -> (Vec<&str>, Scope) {
+        if self.all.is_empty() {
+            return (Vec::new(), Rc::clone(scope));
+        }
+        let keys = keys_of_element(element);
+        let with_scope = |filed: &HashMap<String, Vec<usize>>| {
+            let own = keys.iter().filter_map(|key| filed.get(key)).flatten();
+            let mut indexes: Vec<_> = scope.iter().chain(own).copied().collect();
+            indexes.sort();
+            indexes.dedup();
+            indexes
+        };
+        let candidates = with_scope(&self.by_own_key)
+            .into_iter()
+            .map(|index| &self.all[index]);
+        let matching = candidates.filter(|(selector, _)| selector.matches(&element));
+        (
+            matching.map(|(_, declarations)| &**declarations).collect(),
+            with_scope(&self.by_outer_key).into(),
+        )
+    }
+}
+
+/// Every element has the empty key.
+fn keys_of_element(element: ElementRef<'_>) -> Vec<String> {
+    let element = element.value();
+    let mut keys = vec![String::new(), element.name().to_owned()];
+    keys.extend(element.id().map(|id| format!("#{id}")));
+    keys.extend(element.classes().map(|class| format!(".{class}")));
+    keys.extend(element.attrs().map(|(name, _)| format!("[{name}")));
+    keys.iter_mut().for_each(|key| key.make_ascii_lowercase());
+    keys
+}
+
+/// One key for each element that a selector names, outermost first.
+fn keys_of_selector(selector: &str) -> Vec<String> {
+    // The names of each element, such as `p`, `.note` and `:not`.
+    let mut elements = vec![vec![String::new()]];
+    let mut depth = 0_usize;
+    let mut is_in_name = true;
+    let mut characters = selector.trim().chars();
+    while let Some(c) = characters.next() {
+        let names = elements.last_mut().expect("it begins with one");
+        let letter = match c {
+            '\\' => match characters.next() {
+                Some(escaped) if !escaped.is_ascii_hexdigit() => Some(escaped),
+                _ => return Vec::new(),
+            },
+            _ => {
+                Some(c).filter(|c| c.is_ascii_alphanumeric() || !c.is_ascii() || "-_".contains(*c))
+            }
+        };
+        if let Some(letter) = letter {
+            if is_in_name {
+                names
+                    .last_mut()
+                    .expect("it begins with one")
+                    .push(letter.to_ascii_lowercase());
+            }
+            continue;
+        }
+        is_in_name = depth == 0 && c != '(';
+        match c {
+            '|' => return Vec::new(),
+            '#' | '.' | '[' | ':' if depth == 0 => names.push(c.into()),
+            '*' | '(' => {}
+            _ if depth == 0 => elements.push(vec![String::new()]),
+            _ => {}
+        }
+        match c {
+            '(' | '[' => depth += 1,
+            ')' | ']' => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+    }
+    let key = |mut names: Vec<String>| {
+        let narrowest = ['#', '.', '['].iter().find_map(|mark| {
+            names
+                .iter()
+                .position(|name| name.len() > 1 && name.starts_with(*mark))
+        });
+        names.swap_remove(narrowest.unwrap_or(0))
+    };
+    elements.into_iter().map(key).collect()
+}
