@@ -140,6 +140,13 @@ impl Outline {
 
 /// Removes what only steers line breaks or terminals, and marks of scripts that have no partner.
 fn clean(text: &str) -> String {
+    // Most rows of a large table need no change.
+    if text
+        .chars()
+        .all(|c| matches!(c, ' '..='~' | '\u{3000}'..='\u{9fff}'))
+    {
+        return text.trim().to_owned();
+    }
     let shown = |c: char| match c {
         '\u{ad}' | '\u{200b}' | '\u{2060}' | '\u{feff}' => None,
         _ if script::is_mark(c) => None,

@@ -86,7 +86,13 @@ impl Columns {
             let mut under = self.under(&name.range());
             if under.is_empty() {
                 let neighbours = under.start.saturating_sub(1)..self.len().min(under.start + 1);
-                let mut unnamed = neighbours.filter(|index| !is_named(&self.0[*index]));
+                // The name of an empty column must not reach across another name.
+                let is_free = |index: &usize| {
+                    let place = &self.0[*index].place;
+                    let reach = place.start.min(name.x1)..place.end.max(name.x0);
+                    !names.iter().any(|other| other.overlaps(&reach))
+                };
+                let mut unnamed = neighbours.filter(is_free);
                 let index = match (unnamed.next(), unnamed.next()) {
                     (Some(0), Some(right)) => right,
                     (Some(_), Some(_)) => self.nearest(name),

@@ -344,3 +344,14 @@ fn a_table_in_one_box_of_a_form_is_read_as_a_table() {
     let read = lines(Format::Pdf, file(&[&page], ""));
     assert_eq!(read[2], "item: ink; price: 50.00; tax: 6.50");
 }
+
+#[test]
+fn an_empty_column_does_not_lend_its_name_to_the_next() {
+    let page = typed(&[
+        "item    size    count       sum",
+        "paper                  1    10.00",
+        "ink                    2    20.00",
+    ]);
+    let read = lines(Format::Pdf, file(&[&page], ""));
+    assert_eq!(read.last().unwrap(), "item: ink; count: 2; sum: 20.00");
+}
