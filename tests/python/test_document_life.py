@@ -187,7 +187,8 @@ class Embedders(Life):
 
         before = scores()
         self.assertIn(store.id, self.command("models", "undeploy", "vectors"))
-        self.assertIn(store.id, self.command("models", "remove", "vectors"))
+        # Its worker has to stop first.
+        until(lambda: store.id in self.command("models", "remove", "vectors", status=None))
         self.assertIn(f"cannot be searched: {store.id}", self.doctor())
         self.izar(f"models import {ROOT}/tests/golden/bert --name vectors --encrypt")
         self.serve("vectors", "vectors")

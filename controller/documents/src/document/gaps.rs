@@ -21,6 +21,7 @@ pub struct Warning {
 pub(super) enum Gap {
     DamagedPages,
     DamagedScans,
+    DamagedParts,
     UnreadPages,
     ScannedPages,
     Unmapped,
@@ -32,6 +33,7 @@ pub(super) enum Gap {
     RaggedRows,
     Formulas,
     CellFormats,
+    NumberFormats,
     Objects,
     Pictures,
     Comments,
@@ -45,6 +47,8 @@ pub(super) enum Gap {
 pub(super) struct Gaps {
     /// The page that is being read.
     pub page: Option<u32>,
+    /// How many files are around the one that is being read.
+    pub depth: usize,
     found: BTreeMap<Gap, (usize, BTreeSet<u32>)>,
 }
 
@@ -66,6 +70,13 @@ impl Gaps {
     /// Counts the characters of a text that is left out, or in doubt.
     pub fn omit(&mut self, gap: Gap, text: &str) {
         self.add(gap, text.chars().filter(|c| !c.is_whitespace()).count());
+    }
+
+    /// Adds the gaps of a file within this one, whose pages are not this one's.
+    pub fn absorb(&mut self, inner: Self) {
+        for (gap, (count, _)) in inner.found {
+            self.add(gap, count);
+        }
     }
 
     pub fn count(&self, gap: Gap) -> usize {
@@ -108,6 +119,11 @@ impl Gap {
                 "scanned pages that cannot be decoded",
                 "they are left out, so scan them again",
             ),
+            Self::DamagedParts => (
+                "damaged_parts",
+                "parts of an email that are damaged or cut off",
+                "text may be missing, so save the email again",
+            ),
             Self::UnreadPages => (
                 "unread_pages",
                 "scanned pages for which the model's answer was empty, cut off or in a loop",
@@ -146,8 +162,8 @@ impl Gap {
             ),
             Self::TableHeads => (
                 "table_heads",
-                "tables whose first row may or may not name the columns",
-                "check them with `izar knowledge read`, and make a head bold",
+                "tables whose first row, or a later one, may or may not name the columns",
+                "check them with `izar knowledge read`, and make each head bold, with a name for every column",
             ),
             Self::White => (
                 "white_text",
@@ -169,6 +185,11 @@ impl Gap {
                 "sheets read without their formats",
                 "percentages appear as fractions, and hidden and struck-out cells are included, so save the file as XLSX",
             ),
+            Self::NumberFormats => (
+                "number_formats",
+                "cells whose number format is not understood",
+                "they are stored as plain values, without the format's unit or scale, so use a simpler format",
+            ),
             Self::Objects => (
                 "embedded_objects",
                 "embedded files or objects that were not read",
@@ -176,7 +197,7 @@ impl Gap {
             ),
             Self::Pictures => (
                 "pictures",
-                "large pictures",
+                "pictures that may hold text",
                 "any text in them needs OCR; a `vision_model` reads only pages with little typed text",
             ),
             Self::Comments => ("comments", "comments", LEFT_OUT),

@@ -1,8 +1,13 @@
 //! Documents that are written here, and what must be read from them.
 
+mod exports;
+mod mail;
+mod ofd;
 mod office;
 mod pdf;
 mod scan;
+mod sheets;
+mod tables;
 mod text;
 
 use rand::prelude::*;

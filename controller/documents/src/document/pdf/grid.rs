@@ -1,32 +1,21 @@
-//! Finds tables by their borders. Where a border is missing, cells are merged.
+//! Finds tables by their borders. Where a border is missing, cells are merged, unless their texts show
+//! otherwise (`implied`). A table of figures with only a few borders is left to `figures`.
+
+mod cells;
+mod implied;
+mod stacked;
 
 use std::ops::Range;
 
 use hayro_interpret::kurbo::Rect;
 
+use super::figures::{self, Trial};
+use super::rules::{Rule, Rules, SLACK};
 use super::spans::{self, Glyph, Piece};
 use crate::document::gaps::{Gap, Gaps};
-use crate::document::table::{Cell, Row, Table};
-
-/// Lines that are closer than this touch, or are one border.
-const SLACK: f64 = 3.0;
 
 /// A page with more lines in one direction shows a drawing. Comparing them would take too long.
 const RULES: usize = 2000;
-
-/// A straight line, `at` a height or a distance from the left.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Rule {
-    pub at: f64,
-    pub from: f64,
-    pub to: f64,
-}
-
-#[derive(Default)]
-pub(super) struct Rules {
-    pub horizontal: Vec<Rule>,
-    vertical: Vec<Rule>,
-}
 
 /// Lines that touch each other, and the edges of the columns and rows that they form.
 struct Grid {
@@ -39,7 +28,10 @@ struct Grid {
 struct Field {
     rows: Range<usize>,
     columns: Range<usize>,
-    glyphs: Vec<Glyph>,
+    /// Its text, from the top.
+    lines: Vec<Piece>,
+    /// How many of its lines have numbers side by side.
+    crowded: usize,
 }
 
 /// Returns the tables, and removes their glyphs.
@@ -48,90 +40,14 @@ pub(super) fn take_tables(glyphs: &mut Vec<Glyph>, rules: &Rules, gaps: &mut Gap
         gaps.add_page(Gap::Layout);
         return Vec::new();
     }
-    let mut grids: Vec<_> = rules
-        .connected()
-        .into_iter()
-        .filter_map(Grid::new)
-        .collect();
+    let grids = rules.connected().into_iter().filter_map(Grid::new);
+    let mut grids = stacked::join(grids.collect(), glyphs);
     // A table within another one takes its glyphs first.
     grids.sort_by(|a, b| a.area().area().total_cmp(&b.area().area()));
     grids
         .into_iter()
-        .filter_map(|grid| grid.take(glyphs))
+        .flat_map(|grid| grid.take(glyphs, rules, gaps))
         .collect()
-}
-
-impl Rules {
-    pub fn new(lines: impl Iterator<Item = Rect>) -> Self {
-        let mut rules = Self::default();
-        for line in lines {
-            if line.width() > line.height() {
-                rules.horizontal.push(Rule {
-                    at: line.center().y,
-                    from: line.x0,
-                    to: line.x1,
-                });
-            } else {
-                rules.vertical.push(Rule {
-                    at: line.center().x,
-                    from: line.y0,
-                    to: line.y1,
-                });
-            }
-        }
-        Self {
-            horizontal: merged(rules.horizontal),
-            vertical: merged(rules.vertical),
-        }
-    }
-
-    /// Whether a horizontal line touches a vertical one, as in a table.
-    pub fn is_border(&self, rule: &Rule) -> bool {
-        self.vertical.iter().any(|down| down.meets(rule))
-    }
-
-    fn connected(&self) -> Vec<Self> {
-        let (mut horizontal, mut vertical) = (self.horizontal.clone(), self.vertical.clone());
-        let mut groups = Vec::new();
-        while let Some(first) = vertical.pop() {
-            let mut group = Self::default();
-            let mut reached = vec![first];
-            while let Some(down) = reached.pop() {
-                group.vertical.push(down);
-                for across in horizontal.extract_if(.., |across| across.meets(&down)) {
-                    group.horizontal.push(across);
-                    reached.extend(vertical.extract_if(.., |down| down.meets(&across)));
-                }
-            }
-            groups.push(group);
-        }
-        groups
-    }
-}
-
-/// Joins lines that continue each other.
-fn merged(mut rules: Vec<Rule>) -> Vec<Rule> {
-    rules.sort_by(|a, b| a.at.total_cmp(&b.at));
-    for level in rules.chunk_by_mut(|a, b| b.at - a.at < 0.6) {
-        level.sort_by(|a, b| a.from.total_cmp(&b.from));
-    }
-    rules.dedup_by(|next, kept| {
-        let continues =
-            (next.at - kept.at).abs() < 0.6 && (kept.from..kept.to + 2.0).contains(&next.from);
-        if continues {
-            kept.to = kept.to.max(next.to);
-        }
-        continues
-    });
-    rules.retain(|rule| rule.to - rule.from > 2.0);
-    rules
-}
-
-impl Rule {
-    fn meets(&self, other: &Self) -> bool {
-        let reaches = |rule: &Self, at| (rule.from - SLACK..rule.to + SLACK).contains(&at);
-        reaches(self, other.at) && reaches(other, self.at)
-    }
 }
 
 impl Grid {
@@ -178,85 +94,71 @@ impl Grid {
         )
     }
 
-    fn take(mut self, glyphs: &mut Vec<Glyph>) -> Option<Piece> {
-        let area = self.area();
-        let inside: Vec<_> = glyphs
-            .extract_if(.., |glyph| {
-                area.contains((glyph.middle(), glyph.y - 0.3 * glyph.size))
-            })
-            .collect();
-        let &Glyph { size, order, .. } = inside.first()?;
-        self.add_missing_rows(&inside);
-
-        let mut table = Table {
-            rows: vec![Row::default(); self.ys.len() - 1],
-            ..Table::default()
-        };
-        for field in self.fields(&inside) {
-            let lines = spans::lines(spans::join(field.glyphs));
-            let is_bold = lines.iter().all(|line| line.is_bold);
-            let paragraphs = spans::paragraphs(lines, self.xs[field.columns.end]);
-            let texts: Vec<_> = paragraphs
-                .into_iter()
-                .map(|paragraph| paragraph.text)
-                .collect();
-            let cell = Cell {
-                is_bold,
-                ..Cell::new(field.columns.start, field.columns.len(), &texts.join(" "))
-            };
-            table.rows[field.rows]
-                .iter_mut()
-                .for_each(|row| row.cells.push(cell.clone()));
+    fn take(mut self, glyphs: &mut Vec<Glyph>, rules: &Rules, gaps: &mut Gaps) -> Vec<Piece> {
+        if let Some(table) = self.take_with_body(glyphs, rules, gaps) {
+            return vec![table];
         }
-        for row in &mut table.rows {
-            row.cells.sort_by_key(|cell| cell.columns.start);
-        }
-        Some(Piece {
-            area,
-            size,
-            order,
-            table: Some(table),
-            ..Piece::default()
-        })
-    }
-
-    /// Statements often have no borders between their rows. Where a cell holds a number on each of
-    /// several lines, and the row's first cell has the same lines, each begins a row.
-    fn add_missing_rows(&mut self, glyphs: &[Glyph]) {
         let area = self.area();
-        for fields in self
-            .fields(glyphs)
-            .chunk_by(|a, b| a.rows.start == b.rows.start)
-        {
-            let columns: Vec<_> = fields
+        let mut inside: Vec<_> = glyphs.extract_if(.., |glyph| glyph.is_in(area)).collect();
+        let mut fields = self.fields(&inside);
+        let mut pieces = self.take_boxed(&fields, &mut inside, rules, gaps);
+        if !pieces.is_empty() || self.add_missing_columns(&fields, &inside) {
+            fields = self.fields(&inside);
+        }
+        if self.add_missing_heads(&fields) {
+            fields = self.fields(&inside);
+        }
+
+        let crowded: usize = fields.iter().map(|field| field.crowded).sum();
+        let has_columns = fields
+            .iter()
+            .any(|field| implied::is_column(field, self.ys.len()));
+        if has_columns || (crowded > 1 && 2 * crowded >= self.ys.len()) {
+            let trial = Trial::of(inside.clone(), rules);
+            let texts = trial
+                .pieces
                 .iter()
-                .map(|field| spans::lines(spans::join(field.glyphs.clone())))
-                .collect();
-            let begins_row = |line: &Piece| {
-                line.text
-                    .trim_start_matches(['-', '−', '+', '¥', '$'])
-                    .starts_with(|c: char| c.is_ascii_digit())
-                    && columns[0]
-                        .iter()
-                        .any(|first| (first.area.y1 - line.area.y1).abs() < 1.0)
-            };
-            let numbers = columns[1..]
-                .iter()
-                .filter(|lines| lines.iter().all(begins_row))
-                .max_by_key(|lines| lines.len());
-            // Two lines may be one value that was wrapped, unless every cell has two.
-            let numbers = numbers
-                .filter(|lines| lines.len() > 2 || columns.iter().all(|other| other.len() != 1));
-            for line in numbers.into_iter().flatten().skip(1) {
-                self.ys.push(line.area.y0);
-                self.rules.horizontal.push(Rule {
-                    at: line.area.y0,
-                    from: area.x0,
-                    to: area.x1,
-                });
+                .filter(|piece| piece.table.is_none())
+                .count();
+            if texts < trial.pieces.len() && texts <= self.xs.len() {
+                pieces.extend(trial.accept(gaps));
+                return pieces;
             }
         }
-        self.ys.sort_by(f64::total_cmp);
+        if crowded > 2 {
+            gaps.add_page(Gap::Layout);
+        }
+        if self.add_missing_rows(&fields) {
+            fields = self.fields(&inside);
+        }
+        pieces.extend(self.tables(fields, &rules.shades, gaps));
+        pieces
+    }
+
+    /// A form may have a whole table, with its head but without borders, in one of its rows.
+    fn take_boxed(
+        &self,
+        fields: &[Field],
+        glyphs: &mut Vec<Glyph>,
+        rules: &Rules,
+        gaps: &mut Gaps,
+    ) -> Vec<Piece> {
+        let is_box = |field: &&Field| field.columns.len() + 1 == self.xs.len() && field.crowded > 1;
+        let mut pieces = Vec::new();
+        for field in fields.iter().filter(is_box) {
+            let area = Rect {
+                y0: self.ys[field.rows.start],
+                y1: self.ys[field.rows.end],
+                ..self.area()
+            };
+            let trial = Trial::of(glyphs_in(area, glyphs), rules);
+            let mut tables = trial.pieces.iter().filter_map(|piece| piece.table.as_ref());
+            if tables.any(|fragment| fragment.table.rows[0].is_head) {
+                glyphs.retain(|glyph| !glyph.is_in(area));
+                pieces.extend(trial.accept(gaps));
+            }
+        }
+        pieces
     }
 
     fn fields(&self, glyphs: &[Glyph]) -> Vec<Field> {
@@ -287,7 +189,8 @@ impl Grid {
                     None => fields.push(Field {
                         rows: row..row + 1,
                         columns: start..end,
-                        glyphs: Vec::new(),
+                        lines: Vec::new(),
+                        crowded: 0,
                     }),
                 }
                 owners.resize(row * width + end, owner);
@@ -297,11 +200,25 @@ impl Grid {
         // A word or number that sticks out of its cell stays whole.
         let touches =
             |a: &Glyph, b: &Glyph| a.c != ' ' && a.y == b.y && (b.x0 - a.x1).abs() < 0.03 * a.size;
+        let mut contents = vec![Vec::new(); fields.len()];
         for word in glyphs.chunk_by(touches) {
             let column = self.xs[1..width].partition_point(|x| *x <= word[0].middle());
             let row = self.ys[1..height].partition_point(|y| *y <= word[0].y - 0.3 * word[0].size);
-            fields[owners[row * width + column]].glyphs.extend(word);
+            contents[owners[row * width + column]].extend(word);
+        }
+        for (field, glyphs) in fields.iter_mut().zip(contents) {
+            let pieces = spans::join(glyphs);
+            field.crowded = figures::crowded_lines(&pieces);
+            field.lines = spans::lines(pieces);
         }
         fields
     }
+}
+
+fn glyphs_in(area: Rect, glyphs: &[Glyph]) -> Vec<Glyph> {
+    glyphs
+        .iter()
+        .filter(|glyph| glyph.is_in(area))
+        .copied()
+        .collect()
 }
