@@ -281,7 +281,7 @@ fn a_filter_that_excludes_all_near_lists_still_finds_the_nearest() {
     let expected = store.hits(query);
     store.tidy();
     let sizes = Sizes { exact: 20, ..SIZES };
-    let found = crate::search::run(&store.index.segments(), &query, &sizes).unwrap();
+    let found = crate::search::run(&store.index.segments(), &query, &[], &sizes).unwrap();
     assert_eq!(found.best(0.0, 10), expected);
 }
 
@@ -308,7 +308,7 @@ fn a_filter_that_excludes_the_topic_of_the_query_does_not_read_all_vectors() {
 
     let store = Store::open(store.dir, 1 << 30);
     let sizes = Sizes { exact: 10, ..SIZES };
-    let found = crate::search::run(&store.index.segments(), &query, &sizes).unwrap();
+    let found = crate::search::run(&store.index.segments(), &query, &[], &sizes).unwrap();
     assert_eq!(found.best(0.0, 10), expected);
     assert!(store.cache.trim() < scanned_bytes / 2);
 }
@@ -429,4 +429,52 @@ fn segments_wait_at_home_until_their_storage_is_mounted() {
         [0, 1]
     );
     assert_eq!(store.found("bed", 1.0), [4]);
+}
+
+#[test]
+fn another_space_empties_the_index_and_a_passage_without_a_vector_is_found_by_its_words() {
+    let store = ward();
+    store.index.set_space(Some(7));
+    assert!(store.index.ids().unwrap().is_empty() && store.index.position().is_none());
+
+    let moved = document(4, &[("Lunch is at noon.", vec![1.0, 0.0, 0.0])]);
+    let mut waiting: Vec<_> = (5..200)
+        .map(|id| document(id, &[("Dinner is at six.", vec![0.0; 3])]))
+        .collect();
+    waiting.extend([moved, document(200, &[("Bed 4711.", vec![0.0; 3])])]);
+    store.index.add(waiting, None).unwrap();
+    store.index.set_position(Some([1, 2]));
+    store.tidy();
+
+    let store = Store::open(store.dir, 1 << 30);
+    assert_eq!(store.index.space(), Some(7));
+    let best = |text, vector: [f32; 3]| store.hits(query(text, &vector, 0.4))[0].document;
+    assert_eq!(
+        (best("4711", [0.1, 1.0, 0.0]), best("food", [1.0, 0.0, 0.0])),
+        (200, 4)
+    );
+}
+
+#[test]
+fn what_another_query_finds_gets_a_score_although_many_passages_rank_above_it() {
+    let mut all: Vec<_> = (1..200)
+        .map(|id| document(id, &[("children", vec![1.0, 0.0])]))
+        .collect();
+    all.push(document(200, &[("velotrin children", vec![0.8, 0.6])]));
+    let store = Store::with(&all);
+    let (own, joint) = (
+        query("children", &[1.0, 0.0], 0.4),
+        query("velotrin", &[0.0, 1.0], 0.4),
+    );
+    let score = |others: &[Query<'_>]| {
+        let hits = store
+            .index
+            .search_beside(&own, others)
+            .unwrap()
+            .0
+            .best(0.0, usize::MAX);
+        let last = hits.into_iter().find(|hit| hit.document == 200);
+        last.map(|hit| (hit.score * 10.0).round())
+    };
+    assert_eq!((score(&[]), score(&[joint])), (None, Some(8.0)));
 }

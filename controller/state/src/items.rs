@@ -39,6 +39,7 @@ use crate::base::text::TextId;
 use crate::erasures::Source;
 use crate::{Event, State};
 pub use kind::{Class, Kind, Training};
+pub use lifetimes::Expiry;
 pub use lists::{LISTED, Window};
 use storage::OVERHEAD_BYTES;
 

@@ -680,7 +680,7 @@ pub fn tag_file() -> Command {
         name: 3,
         attributes: Vec::new(),
         lifetime_ms: None,
-        expires_ms: None,
+        expiry: None,
     };
     Command::Items(items::Order::Tag(vec![izar_common::wire::Tagged(tags)]))
 }

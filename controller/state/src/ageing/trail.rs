@@ -55,7 +55,8 @@ impl TrailAges {
     /// Follows a change of the date, at record `seq`. Returns whether anything changed.
     pub(super) fn follow(&mut self, before: &Date, date: &Date, seq: u64) -> bool {
         let mut has_changed = false;
-        let leap_ms = date.leapt_ms - before.leapt_ms;
+        // A reader may bring a date that a leap has overtaken since.
+        let leap_ms = date.leapt_ms.saturating_sub(before.leapt_ms);
         if leap_ms > 0 || date.is_trusted {
             let newest = self.milestones.iter_mut().rev();
             for milestone in newest.take_while(|one| one.is_provisional) {

@@ -4,12 +4,22 @@
 //! file's arrival, by its own date, so no clock can shorten it. The first site to reach the end erases the
 //! file at both.
 
+use serde::{Deserialize, Serialize};
+
 use super::index::item_id;
 use super::{Item, Name};
 use crate::State;
 use crate::ageing::TOLERANCE_MS;
 use crate::base::journal::Step;
 use crate::bulk::Index;
+
+/// When a lifetime ends, by this site's date.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Expiry {
+    pub(super) ms: u64,
+    /// No leap of the date moves it any more.
+    is_final: bool,
+}
 
 impl State {
     /// The files whose lifetime has ended by a date, oldest first.
@@ -26,22 +36,23 @@ impl State {
     /// Returns the file if it is to be erased now.
     ///
     /// A file that arrived while the date lagged behind the clock has lost a part of its lifetime in the
-    /// leap that followed. It begins anew at that leap, once.
+    /// leaps that followed. It begins anew at the last one, until that happens under a trusted date.
     pub(crate) fn settle_lifetime(&mut self, step: &mut Step, name: &Name) -> Option<Item> {
         let file = self.stored_item(&name.0, name.1)?;
         let mut tags = self.tags_of(&file)?;
         let (arrival_ms, lifetime_ms) = (self.arrival_ms(&file)?, tags.lifetime_ms?);
-        let leap_ms = self.ageing.date.as_ref().and_then(|date| {
-            let is_doubtful = date.skewed(file.id.0.ms()).abs_diff(arrival_ms) > TOLERANCE_MS;
-            (is_doubtful && date.lag_since_ms > arrival_ms).then_some(date.lag_since_ms)
-        });
         if self.is_hidden(&file) {
             // An erasure is under way, which may take many commands.
-            tags.expires_ms = None;
-        } else if let Some(leap_ms) = leap_ms
-            && tags.expires_ms == Some(arrival_ms + lifetime_ms)
+            tags.expiry = None;
+        } else if let Some((date, expiry)) = self.ageing.date.as_ref().zip(tags.expiry)
+            && !expiry.is_final
+            && date.skewed(file.id.0.ms()).abs_diff(arrival_ms) > TOLERANCE_MS
+            && date.lag_since_ms + lifetime_ms > expiry.ms
         {
-            tags.expires_ms = Some(leap_ms + lifetime_ms);
+            tags.expiry = Some(Expiry {
+                ms: date.lag_since_ms + lifetime_ms,
+                is_final: date.is_trusted,
+            });
         } else {
             return Some(file);
         }
@@ -49,7 +60,15 @@ impl State {
         None
     }
 
-    pub(super) fn arrival_ms(&self, item: &Item) -> Option<u64> {
+    /// The end of a lifetime that has just become known.
+    pub(super) fn first_expiry(&self, file: &Item, lifetime_ms: u64) -> Option<Expiry> {
+        Some(Expiry {
+            ms: self.arrival_ms(file)? + lifetime_ms,
+            is_final: false,
+        })
+    }
+
+    fn arrival_ms(&self, item: &Item) -> Option<u64> {
         Some(self.part(&item.project, item.id, item.parts - 1)?.at_ms)
     }
 

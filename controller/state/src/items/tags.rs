@@ -11,6 +11,7 @@ use izar_common::wire::{Tagged, Wire};
 use serde::{Deserialize, Serialize};
 
 use super::index::last_id;
+use super::lifetimes::Expiry;
 use super::{Item, Kind, Window};
 use crate::State;
 use crate::base::journal::Step;
@@ -34,9 +35,9 @@ pub struct Tags {
     /// How long a file is kept, if it expires (`lifetimes`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lifetime_ms: Option<u64>,
-    /// When that ends, by this site's date. The state fills it in.
+    /// The state fills this in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub expires_ms: Option<u64>,
+    pub expiry: Option<Expiry>,
 }
 
 /// What files are searched by.
@@ -68,7 +69,7 @@ impl Tags {
             name: 0,
             attributes: Vec::new(),
             lifetime_ms: None,
-            expires_ms: None,
+            expiry: None,
         }
     }
 }
@@ -151,10 +152,9 @@ impl State {
         let item = self.item(&tags.project, tags.item);
         if let Some(item) = item.filter(|item| file_of(item).is_some()) {
             // A new master key changes the digests, but not the deadline.
-            let kept_ms = self.tags_of(&item).and_then(|old| old.expires_ms);
-            let expires_ms = kept_ms.or_else(|| Some(self.arrival_ms(&item)? + tags.lifetime_ms?));
+            let kept = self.tags_of(&item).and_then(|old| old.expiry);
             let tags = Tags {
-                expires_ms,
+                expiry: kept.or_else(|| self.first_expiry(&item, tags.lifetime_ms?)),
                 ..tags.0.clone()
             };
             self.replace_tags(step, &item, tags);
@@ -179,8 +179,8 @@ impl State {
             return;
         };
         let tags = self.tags_of(item);
-        if let Some(expires_ms) = tags.as_ref().and_then(|tags| tags.expires_ms) {
-            self.index_by_expiry(item, expires_ms, is_here);
+        if let Some(expiry) = tags.as_ref().and_then(|tags| tags.expiry) {
+            self.index_by_expiry(item, expiry.ms, is_here);
         }
         let key = tags.as_ref().map_or(NO_KEY, |tags| tags.key);
         let prefixes = all_tags(item, tags.as_ref())

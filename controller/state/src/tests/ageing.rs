@@ -411,9 +411,27 @@ fn a_confirmation_ends_the_files_from_before_a_stop_and_spares_the_later_ones() 
     let before = site.upload(2 * HOUR);
     site.stop_for(3 * DAY);
     let after = site.upload(2 * HOUR);
+    // It was suspended just before, which the date learns only now.
+    site.clock_ms += 3 * HOUR;
+    site.tick(3 * HOUR, false);
     site.confirm(false);
     site.run(115 * MINUTE);
     assert!(!site.has(&before) && site.has(&after));
     site.run(10 * MINUTE);
     assert!(!site.has(&after));
+}
+
+#[test]
+fn a_date_that_was_read_just_before_a_leap_expires_no_records() {
+    let mut site = Site::new(START);
+    let earlier = site.date();
+    site.stop_for(90 * DAY);
+    site.confirm(false);
+    let segment = TrailExpiry {
+        segment: 1,
+        last: 1,
+        last_ms: START,
+        retention_ms: DAY,
+    };
+    assert_eq!(site.state.expired_unheld(&[segment], &earlier, None), None);
 }
