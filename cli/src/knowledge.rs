@@ -67,12 +67,12 @@ enum Command {
         /// Attribute of these documents, such as patient=4711; can be repeated
         #[arg(long = "set", value_name = "KEY=VALUE", value_parser = pair)]
         attributes: Vec<(String, String)>,
-        /// Replace the document of the same name, which also passes on its attributes
+        /// Replace the document that has the same name and the attributes of --set; it passes on all its attributes
         #[arg(long)]
         replace: bool,
         /// Erase these files after this time, such as 90d [default: never]
-        #[arg(long, value_name = "DURATION", value_parser = duration::count::<1000, u64>)]
-        expires_after: Option<u64>,
+        #[arg(long, value_name = "DURATION", value_parser = duration::seconds)]
+        expires_after: Option<u32>,
     },
     /// Replace a document by a new version in one step; the conversations that cited it stay
     Replace {
@@ -173,7 +173,7 @@ enum Command {
 
 #[derive(Debug, Args)]
 struct Only {
-    /// Only documents with this attribute; can be repeated
+    /// Only documents with this attribute, or in a search with KEY!=VALUE without it; can be repeated
     #[arg(long = "where", value_name = "KEY=VALUE", value_parser = pair)]
     conditions: Vec<(String, String)>,
 }
@@ -245,7 +245,7 @@ pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()>
                     true => add::Replaces::Namesake,
                     false => add::Replaces::Nothing,
                 },
-                lifetime_s: expires_after,
+                lifetime_s: expires_after.map(u64::from),
             };
             add::run(&api, &find(&api, &name).await?, &files, options, as_json).await
         }
@@ -394,7 +394,10 @@ fn progress(at: usize, count: usize, name: &str, as_json: bool) {
 
 impl Only {
     fn filter(&self) -> Value {
-        let one = |(key, value): &(String, String)| json!({"type": "in", "key": key, "value": meanings(value)});
+        let one = |(key, value): &(String, String)| match key.strip_suffix('!') {
+            Some(key) => json!({"type": "nin", "key": key, "value": meanings(value)}),
+            None => json!({"type": "in", "key": key, "value": meanings(value)}),
+        };
         match &self.conditions[..] {
             [] => Value::Null,
             all => json!({"type": "and", "filters": all.iter().map(one).collect::<Value>()}),

@@ -267,3 +267,21 @@ CHINESE = Language(
         ]
     ],
 )
+
+# Here one passage has all about a drug, so a follow-up fits each of them, and some better by chance.
+LEAFLET = """# {0}
+Adults take {1} mg of {0} a day. Children take {2} mg a day. {3}
+"""
+LEAFLETS = Language(
+    "".join(LEAFLET.format(*one) for one in DRUGS_EN) + RULES_EN,
+    [
+        conversation
+        for (drug, *_), (other, *_) in zip(DRUGS_EN, DRUGS_EN[1:] + DRUGS_EN[:1], strict=True)
+        for conversation in [
+            Conversation([ADULT(drug)], "And for children?", f"What is the dose of {drug} for children?", drug),
+            Conversation([ADULT(drug)], "Is it safe in pregnancy?", f"Is {drug} safe in pregnancy?", drug),
+            Conversation([ADULT(drug)], ADULT(other), "", other),
+            Conversation([ADULT(drug), "And for children?"], f"What about {other}?", "", other),
+        ]
+    ],
+)

@@ -83,6 +83,8 @@ class Documents(Life):
         self.command("knowledge", "add", "ward", self.write("letter.md", "Take 7 mg."), "--set", "patient=9")
         second = self.write("letter.md", "Take 15 mg.")
         self.assertIn("several documents", self.command("knowledge", "add", "ward", second, "--replace", status=1))
+        other = ("knowledge", "add", "ward", second, "--replace", "--set", "patient=3")
+        self.assertIn("other attributes", self.command(*other, status=1))
         for outcome in ("replaced", "already there"):
             said = self.command("knowledge", "add", "ward", second, "--replace", "--set", "patient=1")
             self.assertIn(outcome, said)
@@ -90,6 +92,10 @@ class Documents(Life):
         self.command("knowledge", "replace", "ward", newest, self.write("final.md", "Take 5 mg."))
         self.assertIn('{"patient":"2"}', self.command("knowledge", "set", "ward", "final.md", "patient=2"))
         self.assertNotIn("file-", self.command("knowledge", "unused"))
+        self.assertNotIn("final.md", self.command("knowledge", "search", "ward", "take", "--where", "patient!=2"))
+        again = ("knowledge", "add", "ward", self.folder / "final.md", "--replace", "--expires-after")
+        self.command(*again, "90", status=2)
+        self.assertRegex(self.command(*again, "90d"), "(?s)replaced .*expires 20.*does not expire")
 
         self.command("knowledge", "remove", "ward", "--where", "patient=1", status=1)
         self.command("knowledge", "remove", "ward", "--where", "patient=2")
@@ -131,6 +137,8 @@ class Documents(Life):
         self.assertRaises(openai.NotFoundError, api.files.content, gone.id)
         self.assertEqual(found(api, store, "aspirin"), ["kept.txt"])
 
+        with self.assertRaisesRegex(openai.BadRequestError, "expires_after"):
+            api.vector_stores.files.create(store.id, file_id=kept.id, extra_body={"expires_after": brief})
         for wrong in ({"seconds": 0}, {"seconds": "soon"}, {"anchor": "last_active_at", "seconds": 9}):
             with self.assertRaisesRegex(openai.BadRequestError, "expires_after"):
                 upload(api, "a.txt", b"a", expires_after=wrong)
@@ -192,7 +200,9 @@ class Embedders(Life):
         self.assertIn(f"cannot be searched: {store.id}", self.doctor())
         self.izar(f"models import {ROOT}/tests/golden/bert --name vectors --encrypt")
         self.serve("vectors", "vectors")
+        self.assertIn("only if its weights are the same", self.doctor())
         self.assertEqual(scores(), before)
+        self.assertIn("every knowledge base has its embedding model", self.doctor())
         self.assertEqual(self.command("knowledge", "reindex", "ward", "--model", "vectors").count("up to date"), 2)
         self.assertIn("every knowledge base has its embedding model", self.doctor())
 
@@ -200,6 +210,8 @@ class Embedders(Life):
         self.izar(f"models import {ROOT}/tests/golden/xlm-roberta --name other")
         self.serve("other", "vectors")
         self.assertRaisesRegex(openai.BadRequestError, "needs revision .* reindex", scores)
+        self.assertIn("other weights now", self.doctor())
+        self.assertIn("needs revision", self.command("knowledge", "reindex", "ward", status=1))
 
         moved = api.vector_stores.update(store.id, extra_body={"model": "echo"})
         self.assertEqual((moved.model, moved.needs_reindex, scores()[0][0]), ("echo", True, "insulin.txt"))

@@ -1,7 +1,7 @@
 """Follow-up questions find their passage nearly as often as full ones, and changes of subject still do."""
 
 from cluster import Cluster, until
-from follow_ups import CHINESE, ENGLISH
+from follow_ups import CHINESE, ENGLISH, LEAFLETS
 
 MULTILINGUAL = "sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2"
 
@@ -57,7 +57,7 @@ class RealModels(Asking):
         for model in ("mini", "multilingual"):
             # How often the passage comes first, and is among the five: without the earlier questions, and with them.
             follow_ups, changes = ([[0, 0], [0, 0]] for _ in range(2))
-            for language in (ENGLISH, CHINESE):
+            for language in (ENGLISH, CHINESE, LEAFLETS):
                 store = self.store(language, model)
                 for one in language.conversations:
                     asked = [[one.full or one.last], [*one.earlier, one.last]]

@@ -7,6 +7,7 @@ use super::Finding;
 use crate::models::bases::names;
 
 const CHECK: &str = "knowledge";
+const MOVE: &str = "deploy the earlier weights under that name, or with a key of the project run: izar knowledge reindex ID --model MODEL";
 
 pub async fn examine(admin: &Admin) -> Vec<Finding> {
     // An older controller lacks the route, and a lost quorum has its own finding.
@@ -18,12 +19,15 @@ pub async fn examine(admin: &Admin) -> Vec<Finding> {
     if let Some(names) = those(|base| base.deployed.is_none() && base.documents > 0) {
         let found =
             format!("the embedding model is not deployed, so these cannot be searched: {names}");
-        let fix = "deploy the same weights under that name, or with a key of the project run: izar knowledge reindex ID --model MODEL";
-        findings.push(Finding::failure(CHECK, found, fix));
+        findings.push(Finding::failure(CHECK, found, MOVE));
     }
-    if let Some(names) =
-        those(|base| base.deployed.is_some_and(|it| it != base.revision) && base.documents > 0)
-    {
+    if let Some(names) = those(|base| base.is_served == Some(false) && base.deployed.is_some()) {
+        let found = format!(
+            "the embedding model has other weights now, so these cannot be searched: {names}"
+        );
+        findings.push(Finding::failure(CHECK, found, MOVE));
+    }
+    if let Some(names) = those(|base| base.is_served.is_none()) {
         let found = format!(
             "the embedding model has another revision, so these can be searched only if its weights are the same: {names}"
         );

@@ -71,6 +71,9 @@ pub async fn run(
             Ok((outcome, document)) => {
                 if !as_json {
                     println!("{outcome} {name} ({})", text(&document["id"]));
+                    if let Some(seconds) = document["expires_at"].as_u64() {
+                        println!("  expires {} UTC", show::time(seconds * 1000));
+                    }
                     read::show_warnings(&document);
                 }
                 output.push(&document)?;
@@ -133,9 +136,15 @@ impl Target<'_> {
     }
 
     async fn keep(&self, same: Value) -> anyhow::Result<(&'static str, Value)> {
-        if self.options.lifetime_s.is_some() {
+        if self
+            .options
+            .lifetime_s
+            .is_some_and(|it| Some(it) != lifetime_of(&same))
+        {
             let id = text(&same["id"]);
-            eprintln!("izar: note: {id} is there already, so --expires-after does not apply to it");
+            eprintln!(
+                "izar: note: {id} is there already, so --expires-after does not apply to it; add --replace"
+            );
         }
         Ok(("already there:", self.wait(same).await?))
     }
@@ -151,7 +160,14 @@ impl Target<'_> {
                     given.all(|(key, value)| old["attributes"][key] == *value)
                 };
                 let mut all = list::called(self.api, &self.path, name).await?;
-                all.retain(|old| old["status"] != "failed" && has_attributes(old));
+                all.retain(|old| old["status"] != "failed");
+                if let Some(other) = all.first().filter(|_| !all.iter().any(has_attributes)) {
+                    bail!(
+                        "{} has this name, but other attributes than --set gives; replace it with `izar knowledge replace`, or leave out --replace to keep both",
+                        text(&other["id"])
+                    );
+                }
+                all.retain(has_attributes);
                 list::at_most_one(all).context("run `izar knowledge replace` for it")
             }
         }
@@ -168,12 +184,25 @@ impl Target<'_> {
             old["replaces"].is_array(),
             "this controller is too old to replace a document; upgrade it"
         );
+        let keeps_lifetime = self
+            .options
+            .lifetime_s
+            .iter()
+            .all(|it| Some(*it) == lifetime_of(&old));
         if old["filename"] == name
+            && keeps_lifetime
             && let Some(same) = self.find_copy(vec![old.clone()], content).await?
         {
             return self.keep(same).await;
         }
-        Ok(("replaced", self.upload(name, content, Some(&old)).await?))
+        let document = self.upload(name, content, Some(&old)).await?;
+        if self.options.lifetime_s.is_some() && old["expires_at"].is_null() {
+            eprintln!(
+                "izar: note: the file of the earlier version, {}, does not expire; `izar knowledge unused` will list it",
+                text(&old["id"])
+            );
+        }
+        Ok(("replaced", document))
     }
 
     /// The newest documents that pass a filter.
@@ -211,15 +240,7 @@ impl Target<'_> {
         content: &[u8],
         old: Option<&Value>,
     ) -> anyhow::Result<Value> {
-        let mut lifetime_s = self.options.lifetime_s;
-        if let (None, Some(old)) = (lifetime_s, old) {
-            let file = self
-                .api
-                .get(&format!("/v1/files/{}", text(&old["id"])))
-                .await?;
-            let times = file["expires_at"].as_u64().zip(file["created_at"].as_u64());
-            lifetime_s = times.map(|(end, beginning)| end - beginning);
-        }
+        let lifetime_s = self.options.lifetime_s.or_else(|| lifetime_of(old?));
         let seconds = lifetime_s.map(|seconds| seconds.to_string());
         let mut fields = vec![("purpose", "assistants")];
         fields.extend(
@@ -253,4 +274,8 @@ impl Target<'_> {
         );
         Ok(document)
     }
+}
+
+fn lifetime_of(document: &Value) -> Option<u64> {
+    document["expires_after"]["seconds"].as_u64()
 }

@@ -26,7 +26,13 @@ pub async fn run(
             "{name} has no attribute {key}; nothing was changed"
         );
     }
-    attributes.extend(set.as_object().cloned().unwrap_or_default());
+    for (key, value) in set.as_object().cloned().unwrap_or_default() {
+        ensure!(
+            !key.is_empty() && key == key.trim(),
+            "write KEY=VALUE without spaces around the key; nothing was changed"
+        );
+        attributes.insert(key, value);
+    }
 
     let path = format!("/v1/vector_stores/{store}/files/{}", text(&document["id"]));
     let changed = api.post(&path, &json!({"attributes": attributes})).await?;

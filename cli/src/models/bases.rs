@@ -12,7 +12,7 @@ pub async fn warn(admin: &Admin, has_lost_it: impl Fn(&Base) -> bool) {
     let Ok(Bases { bases, .. }) = admin.get("/v1/knowledge").await else {
         return;
     };
-    let lost = |base: &&Base| base.deployed.is_none() && has_lost_it(base);
+    let lost = |base: &&Base| base.deployed.is_none() && base.documents > 0 && has_lost_it(base);
     if let Some(names) = names(bases.iter().filter(lost)) {
         eprintln!(
             "warning: these knowledge bases need it: {names}. Deploy the same weights under that name, or move them \

@@ -24,6 +24,8 @@ pub struct Base {
     pub revision: Hash,
     /// The revision that this deployment has now, if it exists.
     pub deployed: Option<Hash>,
+    /// Whether that makes its vectors; `None` until this controller has compared another revision in a search.
+    pub is_served: Option<bool>,
     /// Whether it has documents from earlier readers or from an earlier model.
     pub needs_reindex: bool,
 }

@@ -35,10 +35,12 @@ async fn describe(
     item: Item,
 ) -> Result<view::Base, izar_inference::error::Error> {
     let base = Base::load(knowledge, item).await?;
+    let deployed = look_up(config, base.label.model.as_str()).map(|it| it.revision);
     Ok(view::Base {
         needs_reindex: base.needs_reindex(knowledge).await?,
         documents: knowledge::totals(knowledge, &base.item).searchable,
-        deployed: look_up(config, base.label.model.as_str()).map(|it| it.revision),
+        is_served: deployed.map_or(Some(false), |it| base.is_served_by(knowledge, it)),
+        deployed,
         id: format!("vs_{}", base.item.id),
         project: base.item.project,
         model: base.label.model,

@@ -158,7 +158,7 @@ async fn delete(handles: Arc<Handles>, taken: Taken) -> Answered {
 }
 
 fn refuse_expiry(given: Option<IgnoredAny>) -> Result<(), Error> {
-    let reason = "knowledge bases stay until they are deleted; give it to their files instead";
+    let reason = "only a file can expire; give it that when you upload it";
     given.map_or(Ok(()), |_| Err(Error::unsupported("expires_after", reason)))
 }
 

@@ -7,7 +7,7 @@
 //! no vectors there, and is found by its words alone.
 
 use izar_common::blob;
-use izar_common::id::{ItemId, ProjectId, TurnId};
+use izar_common::id::{Hash, ItemId, ProjectId, TurnId};
 use izar_documents::embedded::Embedded;
 use izar_inference::auth::Caller;
 use izar_inference::error::Error;
@@ -81,7 +81,7 @@ impl Base {
     }
 
     /// Finds its model for a search. If there is nothing to find, any revision will do.
-    pub(super) async fn embedder_for_queries(
+    pub async fn embedder_for_queries(
         &self,
         knowledge: &Knowledge,
         caller: &Caller,
@@ -167,6 +167,14 @@ impl Base {
         );
         self.settings = items.put(item, &self.label, &[]).await?;
         Ok(())
+    }
+
+    /// Whether a revision can serve it, if that is known without embedding anything.
+    pub fn is_served_by(&self, knowledge: &Knowledge, revision: Hash) -> Option<bool> {
+        match revision == self.label.revision || self.is_empty(knowledge) {
+            true => Some(true),
+            false => knowledge.verdict(&self.item, (self.space, revision)),
+        }
     }
 
     /// Whether `reindex` would read any of its oldest documents again. It comes to those last.

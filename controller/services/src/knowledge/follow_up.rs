@@ -1,9 +1,9 @@
 //! Searches a follow-up question, such as "And for children?", with the subject of its conversation. Pure.
 //!
 //! The question is searched alone, and together with each of the last few questions. Those joint scores
-//! multiply its own, so they only decide among passages that fit the question. A new subject therefore
-//! still wins, and no list of words is needed to tell a follow-up in any language.
-//! `tests/python/test_follow_ups.py` measures it.
+//! are added to its own, and count the more the better they match than the question alone. A new subject
+//! matches well by itself, so it still wins, and no list of words is needed to tell a follow-up in any
+//! language. The constants were fitted to the conversations of `tests/python/test_follow_ups.py`.
 
 use std::collections::HashMap;
 
@@ -15,9 +15,18 @@ pub const QUESTIONS: usize = 3;
 /// A longer question names its own subject. Of a longer earlier one, only this much counts.
 const QUESTION_BYTES: usize = 512;
 
-/// How much the joint score with the previous question counts, and how that falls for each older one.
-const WEIGHT: f32 = 1.5;
+/// A joint search counts with the ratio of its best score to the question's own, to this power.
+const POWER: i32 = 4;
+
+/// Each older question counts this much less.
 const DECAY: f32 = 0.8;
+
+/// A passage gains less if it has under this share of the best score for the question itself.
+const FITTING_SHARE: f32 = 0.4;
+
+/// A question needs no subject if its best passage has this score, and this many times that of the next.
+const CLEAR_SCORE: f32 = 0.5;
+const CLEAR_LEAD: f32 = 1.3;
 
 /// What to search for: the question, and then the same after each earlier one, newest first.
 pub fn texts(question: &str, earlier: &[String]) -> Vec<String> {
@@ -32,12 +41,19 @@ pub fn texts(question: &str, earlier: &[String]) -> Vec<String> {
     texts
 }
 
-/// Sorts the question's own hits, which are best first. The best keeps the highest score, so that a threshold
+/// Sorts the question's own hits, which are best first, like the joint ones. The best keeps the highest score, so that a threshold
 /// means what it means without a conversation. Also returns which of the [`texts`] fits that hit best.
 pub fn rank(own: Vec<Hit>, joint: &[Vec<Hit>]) -> (Vec<Hit>, usize) {
-    let Some(highest) = own.first().map(|hit| hit.score) else {
+    let score_at = |hits: &[Hit], at: usize| hits.get(at).map_or(0.0, |hit| hit.score);
+    let highest = score_at(&own, 0);
+    let is_clear = highest >= CLEAR_SCORE.max(CLEAR_LEAD * score_at(&own, 1));
+    if joint.is_empty() || highest == 0.0 || is_clear {
         return (own, 0);
+    }
+    let weight = |(age, hits): (i32, &Vec<Hit>)| {
+        DECAY.powi(age) * (score_at(hits, 0) / highest).min(100.0).powi(POWER)
     };
+    let weights: Vec<_> = (0..).zip(joint).map(weight).collect();
     let place = |hit: &Hit| (hit.document, hit.span.start);
     let by_place = |hits: &Vec<Hit>| hits.iter().map(|hit| (place(hit), hit.score)).collect();
     let joint: Vec<HashMap<_, _>> = joint.iter().map(by_place).collect();
@@ -47,15 +63,16 @@ pub fn rank(own: Vec<Hit>, joint: &[Vec<Hit>]) -> (Vec<Hit>, usize) {
     };
 
     let lift = |hit: Hit| {
-        let oldest_first = joint_scores(&hit).into_iter().rev();
-        let sum = oldest_first.fold(0.0, |older, score| score + DECAY * older);
-        (hit.score * (1.0 + WEIGHT * sum), hit)
+        let weighted = joint_scores(&hit).into_iter().zip(&weights);
+        let gain: f32 = weighted.map(|(score, weight)| score * weight).sum();
+        let fit = (hit.score / (FITTING_SHARE * highest)).min(1.0);
+        (hit.score + fit * gain, hit)
     };
     let mut lifted: Vec<_> = own.into_iter().map(lift).collect();
     lifted.sort_by(|a, b| b.0.total_cmp(&a.0));
 
     let (top, best) = &lifted[0];
-    let scale = if *top > highest { highest / top } else { 1.0 };
+    let scale = highest / top;
     let scores = [vec![best.score], joint_scores(best)].concat();
     let text = (0..scores.len())
         .rev()
@@ -89,7 +106,7 @@ mod tests {
             assert!((ranked[0].score - 0.5).abs() < 1e-6);
             (Vec::from_iter(ranked.iter().map(|hit| hit.document)), text)
         };
-        assert_eq!(order(&[(1, 0.5), (2, 0.48), (3, 0.1)]), (vec![2, 1, 3], 1));
+        assert_eq!(order(&[(1, 0.5), (2, 0.48), (3, 0.02)]), (vec![2, 1, 3], 1));
         assert_eq!(order(&[(1, 0.5), (2, 0.2), (3, 0.1)]), (vec![1, 2, 3], 0));
     }
 

@@ -8,10 +8,11 @@ use izar_services::knowledge::{self, Document, Store, documents_of, readings, ve
 use izar_state::items::stores::Status;
 use izar_state::items::{Item, Kind};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
-use super::Handles;
+use super::{Handles, refuse_expiry};
 use crate::openai::objects::{self, FILE};
 
 /// The most files in one request, as in OpenAI's API.
@@ -36,7 +37,9 @@ pub struct Addition {
     attributes: Option<Attributes>,
     chunking_strategy: Option<Chunking>,
     /// The file of the document that it corrects. OpenAI does not have this.
+    #[serde(alias = "replace")]
     replaces: Option<String>,
+    expires_after: Option<IgnoredAny>,
 }
 
 /// A file that can be added, with the label of its document.
@@ -72,6 +75,7 @@ impl Addition {
             attributes: attributes.clone(),
             chunking_strategy,
             replaces: None,
+            expires_after: None,
         };
         // One too many is enough for `check` to refuse them.
         ids.into_iter().flatten().take(FILES + 1).map(one).collect()
@@ -124,6 +128,7 @@ pub async fn check(
     }
     let mut checked: Vec<Checked> = Vec::new();
     for addition in additions {
+        refuse_expiry(addition.expires_after)?;
         let file = objects::find(&handles.items, taken, FILE, &addition.file_id)?;
         let File { name: filename, .. } = handles.items.label(&file).await?;
         knowledge::check_file(&handles.knowledge, store, &file, &filename).await?;

@@ -12,15 +12,16 @@ use izar_documents::passage::Passage;
 use izar_gateway::body;
 use izar_gateway::request::Taken;
 use izar_inference::error::Error;
-use izar_inference::items::Failure;
+use izar_inference::items::{Failure, File};
 use izar_services::knowledge::{Base, Outcome, documents_of, file_of, readings, versions};
 use izar_state::items::stores::Status;
 use izar_state::items::{Item, Kind};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::additions::{Addition, Attributes, Chunking, FILES, add, check};
-use super::{Handles, base, named};
+use super::{Handles, base, named, refuse_expiry};
 use crate::openai::objects::{self, Answered, BATCH, FILE, Page, Routes, STORE, answer};
 
 /// Tells OpenAI's packages how often to ask whether a file is indexed, instead of every second.
@@ -32,6 +33,9 @@ struct Additions {
     files: Option<Vec<Addition>>,
     attributes: Option<Attributes>,
     chunking_strategy: Option<Chunking>,
+    #[serde(alias = "replace")]
+    replaces: Option<IgnoredAny>,
+    expires_after: Option<IgnoredAny>,
 }
 
 #[derive(Deserialize)]
@@ -174,6 +178,8 @@ async fn delete(handles: Arc<Handles>, taken: Taken) -> Answered {
 async fn reindex(handles: Arc<Handles>, taken: Taken) -> Answered {
     let documents = named_documents(&handles, &taken)?;
     let base = base(&handles, &taken).await?;
+    // Otherwise a base that cannot be searched would be called up to date.
+    Box::pin(base.embedder_for_queries(&handles.knowledge, &taken.caller, &taken.ctx)).await?;
     readings::begin(&handles.knowledge, &taken.caller, &base, &documents[0]).await?;
     answer(&object(&handles, &base, &documents[0]).await?)
 }
@@ -187,7 +193,16 @@ async fn create_batch(handles: Arc<Handles>, taken: Taken) -> Answered {
         files,
         attributes,
         chunking_strategy,
+        replaces,
+        expires_after,
     } = body::parse(&taken.body)?;
+    refuse_expiry(expires_after)?;
+    if replaces.is_some() {
+        return Err(Error::invalid(
+            "replaces",
+            "`replaces` belongs into an entry of `files`",
+        ));
+    }
     // Each file gets a copy of the attributes.
     let bytes = attributes
         .as_ref()
@@ -299,6 +314,8 @@ async fn object(handles: &Handles, base: &Base, document: &Item) -> Result<Value
         Some(item) if item.kind == Kind::Passages => Outcome::of(knowledge, item).await?,
         _ => Outcome::default(),
     };
+    let File { lifetime_s, .. } = handles.items.label(&file).await?;
+    let lifetime = lifetime_s.map(|seconds| json!({"anchor": "created_at", "seconds": seconds}));
     let size =
         json!({"max_chunk_size_tokens": label.tokens, "chunk_overlap_tokens": label.overlap});
     Ok(json!({
@@ -309,6 +326,7 @@ async fn object(handles: &Handles, base: &Base, document: &Item) -> Result<Value
         "chunking_strategy": {"type": "static", "static": size},
         "file_bytes": file.bytes, "reindexing": reindexing,
         "warnings": outcome.warnings, "replaces": replaces, "needs_reindex": needs_reindex,
+        "expires_after": lifetime, "expires_at": lifetime_s.map(|seconds| objects::created(&file) + seconds),
     }))
 }
 
