@@ -16,6 +16,9 @@ use styles::{Style, Styles};
 /// Elements are read recursively, so their depth must fit on the stack.
 const DEPTH: usize = 2000;
 
+/// Deeper quotations get no further marks, which would multiply the text.
+const QUOTE_LEVELS: usize = 8;
+
 struct Reader<'a> {
     styles: Styles,
     gaps: &'a mut Gaps,
@@ -32,9 +35,20 @@ struct Reader<'a> {
     /// Whether the last paragraph was bold or a caption, as a table's title is.
     follows_title: bool,
     depth: usize,
+    /// How many more levels of quotations get a mark.
+    quote_levels: usize,
 }
 
 pub(super) fn read(source: &str, gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
+    read_marking(source, 0, gaps)
+}
+
+/// Marks quoted lines with `> `, as plain text does, because they are not the sender's words.
+pub(super) fn read_mail(source: &str, gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
+    read_marking(source, QUOTE_LEVELS, gaps)
+}
+
+fn read_marking(source: &str, quote_levels: usize, gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
     let page = Html::parse_document(source);
     let mut reader = Reader {
         styles: Styles::of(&page),
@@ -47,6 +61,7 @@ pub(super) fn read(source: &str, gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
         is_line_plain: false,
         follows_title: false,
         depth: 0,
+        quote_levels,
     };
     let style = reader.styles.root(page.root_element());
     reader.inside(page.root_element(), &style)
@@ -108,6 +123,7 @@ impl Reader<'_> {
                 look.write(&format!("[^{number}]"), &mut self.line, self.gaps);
             }
             "table" => self.table(element, style)?,
+            "blockquote" if self.quote_levels > 0 => self.quote(element, style)?,
             "ol" | "ul" => self.list(element, style)?,
             "li" => self.item(element, style)?,
             name @ ("h1" | "h2" | "h3" | "h4" | "h5" | "h6") => {
@@ -158,6 +174,22 @@ impl Reader<'_> {
         }
         self.line.clear();
         self.is_line_plain = false;
+    }
+
+    fn quote(&mut self, quote: ElementRef<'_>, style: &Style) -> Result<(), Error> {
+        self.quote_levels -= 1;
+        for block in self.inside(quote, style)? {
+            self.blocks.push(match block {
+                // A quoted heading must not head the sender's words below it.
+                Block::Text(text) | Block::Heading(_, text) if !text.is_empty() => {
+                    Block::Text(format!("> {}", text.replace('\n', "\n> ")))
+                }
+                other => other,
+            });
+        }
+        self.quote_levels += 1;
+        self.follows_title = false;
+        Ok(())
     }
 
     fn input(&mut self, input: ElementRef<'_>, style: &Style) {

@@ -209,7 +209,7 @@ impl Reader<'_> {
             _ => letter::decode(content, parameter(part, "charset"), self.gaps),
         };
         if media_type(part) == "text/html" {
-            return self.letter.add_body(html::read(&text, self.gaps)?);
+            return self.letter.add_body(html::read_mail(&text, self.gaps)?);
         }
         // In flowed text, a line that ends with a space goes on in the next one.
         let is = |name, value: &str| {

@@ -74,14 +74,16 @@ impl Storage<'_> {
 
     fn body(&mut self, folder: &str, gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
         if let Some(page) = self.text(folder, HTML_BODY, gaps) {
-            return html::read(&page, gaps);
+            return html::read_mail(&page, gaps);
         }
         let text = self.text(folder, PLAIN_BODY, gaps);
         let wrapped = self.binary(folder, RTF_BODY, gaps);
         let page = wrapped.as_deref().and_then(rtf::html);
         match (page, text) {
-            (Some(page), None) => html::read(&page, gaps),
-            (Some(page), Some(text)) if has_letters_of(&page, &text) => html::read(&page, gaps),
+            (Some(page), None) => html::read_mail(&page, gaps),
+            (Some(page), Some(text)) if has_letters_of(&page, &text) => {
+                html::read_mail(&page, gaps)
+            }
             (_, Some(text)) => plain::read(Format::Text, &text, gaps),
             (None, None) => {
                 gaps.add(Gap::Objects, wrapped.is_some().into());

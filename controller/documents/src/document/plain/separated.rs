@@ -22,6 +22,8 @@ const SAMPLE_BYTES: usize = 1 << 20;
 struct Dialect {
     separator: u8,
     fields: usize,
+    /// Whether the records, unlike their head, all end with a separator.
+    is_padded: bool,
     /// Whether an empty line follows most records, and so means nothing.
     is_double_spaced: bool,
 }
@@ -69,12 +71,12 @@ fn dialect(format: Format, text: &str, separator: u8) -> Option<(usize, Dialect)
     let spaced = sample
         .iter()
         .filter(|record| follows_empty_line(record, &text));
+    let head = sample[..first].last().filter(is_head);
+    let fields = head.map_or(usual, StringRecord::len);
     let dialect = Dialect {
         separator,
-        fields: sample[..first]
-            .last()
-            .filter(is_head)
-            .map_or(usual, StringRecord::len),
+        fields,
+        is_padded: sample[first..].iter().all(|record| record.len() != fields),
         is_double_spaced: 2 * spaced.count() >= sample.len(),
     };
     (format == Format::Csv || is_evident).then_some((fitting, dialect))
@@ -106,9 +108,13 @@ fn table(text: &str, mut dialect: Dialect, gaps: &mut Gaps) -> Result<Vec<Block>
         let cells = fields.map(|(column, field)| Cell::new(column, 1, value(field)));
         let mut cells: Vec<_> = cells.take(COLUMNS + 1).collect();
         follows_break = cells.len() < 2;
-        let is_long = cells
-            .last()
-            .is_some_and(|cell| cell.columns.start >= dialect.fields);
+        // A stray separator may push an empty field beyond the last column.
+        let has_spare_field =
+            record.len() > dialect.fields && cells.len() > 1 && !dialect.is_padded;
+        let is_long = has_spare_field
+            || cells
+                .last()
+                .is_some_and(|cell| cell.columns.start >= dialect.fields);
         if has_begun && (is_long || dialect.is_broken(&record)) {
             gaps.add(Gap::RaggedRows, 1);
         }

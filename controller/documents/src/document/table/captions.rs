@@ -2,6 +2,7 @@
 //!
 //! A caption that outlives its rows states something false, so in doubt an earlier one ends.
 
+use super::head::Above;
 use super::words::{self, NUMERALS};
 use super::{Cell, Row};
 use crate::document::outline::Block;
@@ -23,6 +24,8 @@ pub(super) struct Captions {
     has_totals: bool,
     /// Whether its section rows look like any other row with one cell, as they must in CSV.
     has_plain_sections: bool,
+    /// Whether it has had a section row that was only merged.
+    has_merged_sections: bool,
     /// What the outline has been given.
     shown: Vec<String>,
 }
@@ -39,7 +42,8 @@ impl Captions {
         let is_list = cells.iter().filter(|cell| is_title(cell)).count() > TITLES;
         let mut titles = Vec::new();
         self.sections.clear();
-        (self.section_count, self.has_totals, self.has_plain_sections) = (0, false, false);
+        (self.section_count, self.has_totals) = (0, false);
+        (self.has_plain_sections, self.has_merged_sections) = (false, false);
         for cell in cells {
             if words::is_unit(&cell.text) {
                 self.unit = Some(cell.text);
@@ -62,19 +66,20 @@ impl Captions {
         };
     }
 
-    /// Takes the rows of one cell within a table, above `rows`. `is_first` says that no data is above them.
+    /// Takes the rows of one cell within a table, above `rows`. Returns whether one of them may as well
+    /// be a note on the record above it, and so stays a plain line.
     pub fn begin_sections(
         &mut self,
         cells: Vec<Cell>,
         rows: &[Row],
-        is_first: bool,
+        above: Above,
         blocks: &mut Vec<Block>,
-    ) {
-        let next = &rows[0].cells[0];
+    ) -> bool {
+        let (next, is_first) = (&rows[0].cells[0], above.head);
         if is_first && let [only] = &cells[..] {
             self.has_plain_sections = !is_set_off(only, next) && has_more_sections(rows);
         }
-        let mut is_nested = false;
+        let (mut is_nested, mut has_doubt) = (false, false);
         for cell in cells {
             let is_record =
                 words::are_alike(&cell.text, &next.text) || cell.text.contains([',', ';', '|']);
@@ -86,6 +91,16 @@ impl Captions {
                 if !is_first && self.section_count == 0 {
                     self.titles.pop_if(|title| look(title) == look(&cell));
                 }
+                let is_only_merged = is_set_off(&cell, next) && !stands_out(&cell, next);
+                let is_expected = above.gap || self.has_merged_sections || self.has_plain_sections;
+                let may_be_note = words::is_remark(&cell.text) || (is_only_merged && !is_expected);
+                if may_be_note && !is_first && !is_nested {
+                    has_doubt = true;
+                    blocks.push(Block::Text(cell.text));
+                    self.show(blocks);
+                    continue;
+                }
+                self.has_merged_sections |= is_only_merged;
                 if !is_nested {
                     let peer = self
                         .sections
@@ -105,6 +120,7 @@ impl Captions {
             }
             self.show(blocks);
         }
+        has_doubt
     }
 
     /// The total of a whole table is not part of its last section.
@@ -209,8 +225,12 @@ pub(super) fn merge(row: &mut Row, width: usize) {
 
 /// Whether a row of one cell differs from a record that only lacks its values.
 pub(super) fn is_set_off(cell: &Cell, label: &Cell) -> bool {
-    cell.columns.len() > label.columns.len()
-        || (cell.is_bold && !label.is_bold)
+    cell.columns.len() > label.columns.len() || stands_out(cell, label)
+}
+
+/// Whether it differs by more than its width. Notes are merged too.
+fn stands_out(cell: &Cell, label: &Cell) -> bool {
+    (cell.is_bold && !label.is_bold)
         || (cell.is_shaded && !label.is_shaded)
         || cell.text.ends_with([':', '：'])
         || is_numbered(&cell.text) && !is_numbered(&label.text)

@@ -7,6 +7,7 @@
 mod candidate;
 pub(super) mod first;
 pub(super) mod later;
+mod neighbour;
 
 use std::collections::BTreeMap;
 
@@ -23,6 +24,8 @@ pub(super) struct Head {
     pub has_label: bool,
     /// Whether its records look like a form's rows, because some of their columns are bold.
     has_bold_columns: bool,
+    /// The first column of another table at its right.
+    second_table: Option<usize>,
     /// The columns that have numbers, each with one of them.
     numeric: BTreeMap<usize, String>,
 }
@@ -57,7 +60,27 @@ pub(super) enum Verdict {
     Head(Head),
 }
 
+impl Verdict {
+    fn doubted_if(mut self, is_doubtful: bool) -> Self {
+        if let Self::Head(head) = &mut self {
+            head.is_doubtful |= is_doubtful;
+        }
+        self
+    }
+}
+
 impl Head {
+    /// Parts a row that has a record of each of two tables.
+    pub fn split(&self, row: &Row) -> Option<[Row; 2]> {
+        let second = self.second_table?;
+        let (left, right) = row.cells.split_at(
+            row.cells
+                .partition_point(|cell| cell.columns.start < second),
+        );
+        (!left.is_empty() && !right.is_empty())
+            .then(|| [left, right].map(|cells| Row::new(cells.to_vec())))
+    }
+
     /// Whether the rows begin with this head again, as on a new page.
     pub fn is_repeated(&self, rows: &[Row]) -> bool {
         let mut pairs = self.levels.iter().zip(rows);
@@ -85,13 +108,10 @@ impl Head {
 
     /// Whether a row belongs to a form around the table, such as the line for signatures.
     pub fn is_foreign(&self, row: &Row) -> bool {
-        let has_word_for_number = || {
-            row.cells.iter().any(|cell| {
-                self.numeric.range(cell.columns.clone()).next().is_some()
-                    && !words::is_quantity(&cell.text)
-                    && !words::is_placeholder(&cell.text)
-            })
-        };
+        if self.is_signed_in(row) {
+            return true;
+        }
+        let has_word_for_number = || self.has_word_for_number(row);
         let has_several_pairs = || row.cells.len() > 2 && labels::has_worded_pairs(row);
         if words::has_colon(row.first()) && labels::is_self_labelled(row) {
             return has_word_for_number() || has_several_pairs();
@@ -103,6 +123,27 @@ impl Head {
                 && (self.numeric.is_empty() || has_word_for_number());
         }
         has_several_pairs() && (self.numeric.is_empty() || has_word_for_number())
+    }
+
+    /// Whether a row says who made or checked the table.
+    fn is_signed_in(&self, row: &Row) -> bool {
+        let label = row.first();
+        let has_colon = label.contains([':', '：']);
+        let has_number = || row.texts().nth(1).is_some_and(words::is_number);
+        if words::is_signature(label) {
+            return !has_number() && (has_colon || !self.has_usual_number(row));
+        }
+        words::is_signer(label)
+            && !has_number()
+            && (has_colon || (self.has_word_for_number(row) && !self.has_usual_number(row)))
+    }
+
+    fn has_word_for_number(&self, row: &Row) -> bool {
+        row.cells.iter().any(|cell| {
+            self.numeric.range(cell.columns.clone()).next().is_some()
+                && !words::is_quantity(&cell.text)
+                && !words::is_placeholder(&cell.text)
+        })
     }
 
     /// Whether a row has the same corner, or mostly the same names.
@@ -117,7 +158,7 @@ impl Head {
     }
 
     /// Whether a row has a number of the kind that its column has.
-    fn has_usual_number(&self, row: &Row) -> bool {
+    pub fn has_usual_number(&self, row: &Row) -> bool {
         row.cells.iter().any(|cell| {
             let usual = self.numeric.get(&cell.columns.start);
             usual.is_some_and(|usual| {

@@ -1,7 +1,7 @@
 //! Recognizes forms, in which a value has its label at its left instead of a head above it.
 
 use super::evidence::Body;
-use super::words::{has_colon, has_digit, is_name};
+use super::words::{has_colon, has_digit, is_name, is_signature, is_signer};
 use super::{Cell, Row};
 
 /// Whether labels and values alternate in a row, by their emphasis or their words.
@@ -22,7 +22,7 @@ pub(super) fn may_be_pairs(row: &Row) -> bool {
 pub(super) fn has_worded_pairs(row: &Row) -> bool {
     all_pairs(row, |label, value| {
         (ends_with_colon(label) && !ends_with_colon(value))
-            || (is_name(&label.text) && !is_name(&value.text))
+            || ((is_name(&label.text) || is_signature(&label.text)) && !is_name(&value.text))
     })
 }
 
@@ -33,7 +33,11 @@ pub(super) fn is_self_labelled(row: &Row) -> bool {
 
 /// Whether a row is part of a form, although some of its labels may be unusual or have no value.
 pub(super) fn is_field(row: &Row) -> bool {
-    is_name(row.first()) || is_self_labelled(row) || has_pairs(row)
+    is_name(row.first())
+        || is_signature(row.first())
+        || is_signer(row.first())
+        || is_self_labelled(row)
+        || has_pairs(row)
 }
 
 /// Whether a row has its labels where the next one has, although some of its values may be missing.

@@ -27,6 +27,16 @@ const VALUES: &str = "- -- --- – — —— / \\ ? . .. ... … * x × √ ✓
 const UNITS: &str = "% ‰ g kg mg μg ug ml l mmol/l mg/l g/l mg/kg mmhg cm mm m h min days years usd eur cny rmb $ € ¥ \
     元 万元 亿元 千元 百万元 美元 克 毫克 千克 毫升 天 岁 人 次 个 笔 户 例";
 
+const REMARK_OPENINGS: &str = "not never do don't avoid monitor stop see contraindicated warning caution danger 警告 注意 警示";
+const PROHIBITIONS: &str = "禁用 慎用 忌用 禁止 严禁 不得 不宜 请勿 切勿 避免";
+
+const SIGNATURES: &str = "签名 签字 签章 盖章 制表人 填表人 signature signed by";
+const SIGNERS: &str = "制表 审核 审核人 审核者 复核 复核人 审批 审批人 批准 批准人 经办 经办人 负责人 填报人 核对 核对人 检验者 报告人 \
+    approved checked reviewer approver";
+
+const CORNERS: &str =
+    "项目 科目 指标 参数 字段 类别 item parameter field property indicator category";
+
 pub(super) const NUMERALS: &str = "一二三四五六七八九十";
 
 static NAME_SET: LazyLock<HashSet<&str>> = LazyLock::new(|| NAMES.split(' ').collect());
@@ -106,6 +116,31 @@ pub(super) fn is_total(text: &str) -> bool {
         .any(|word| text.contains(word))
 }
 
+/// Whether a text warns or forbids, and so is about a record rather than the name of others.
+pub(super) fn is_remark(text: &str) -> bool {
+    let text = text.to_lowercase();
+    let first = text.split([' ', ':', '：']).next().unwrap_or("");
+    text.ends_with(['!', '！'])
+        || (text.ends_with('.') && text.split(' ').count() > 2)
+        || REMARK_OPENINGS.split(' ').any(|word| word == first)
+        || PROHIBITIONS.split(' ').any(|word| text.contains(word))
+}
+
+/// Whether a label asks for a signature, as `医师签名` and `Checked by:` do.
+pub(super) fn is_signature(text: &str) -> bool {
+    label_ends_with(text, SIGNATURES)
+}
+
+/// Whether a label is the role of someone who signs a table. A list of steps or duties has these too.
+pub(super) fn is_signer(text: &str) -> bool {
+    label_ends_with(text, SIGNERS)
+}
+
+/// Whether a text names a column of labels, whatever they are.
+pub(super) fn is_corner(text: &str) -> bool {
+    label_ends_with(text, CORNERS)
+}
+
 pub(super) fn is_year(text: &str) -> bool {
     matches!(text.parse(), Ok(1900..=2100))
 }
@@ -143,6 +178,21 @@ fn shape(text: &str) -> impl Iterator<Item = char> {
     unsigned
         .chars()
         .filter(|c| !c.is_ascii_digit() && !".,' ".contains(*c))
+}
+
+/// Whether what stands before any colon ends with one of the words.
+fn label_ends_with(text: &str, words: &str) -> bool {
+    let label = text.split([':', '：', '(', '（']).next().unwrap_or(text);
+    if label.len() > WORD_BYTES {
+        return false;
+    }
+    let mut words = words.split(' ');
+    if label.is_ascii() {
+        let last = label.split_whitespace().next_back().unwrap_or("");
+        return words.any(|word| word.eq_ignore_ascii_case(last));
+    }
+    let label = label.replace(' ', "");
+    words.any(|word| label.ends_with(word))
 }
 
 fn is_among(words: &HashSet<&str>, text: &str) -> bool {

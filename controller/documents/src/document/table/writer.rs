@@ -185,9 +185,15 @@ impl Writer {
             Verdict::Suspect => self.doubt(gaps),
             Verdict::Data => {}
         }
-        self.write_captions(rows, blocks);
-        let text = self.record(rows, gaps)?;
-        blocks.push(Block::Text(text));
+        self.write_captions(rows, blocks, gaps);
+        match self.context.head.as_ref().and_then(|head| head.split(row)) {
+            Some(halves) => {
+                for half in halves {
+                    blocks.push(Block::Text(self.record(&[half], gaps)?));
+                }
+            }
+            None => blocks.push(Block::Text(self.record(rows, gaps)?)),
+        }
         (self.above.gap, self.above.title, self.above.head) = (false, false, false);
         Ok(1)
     }
@@ -267,15 +273,17 @@ impl Writer {
     }
 
     /// Writes the rows of one cell that stand above a record.
-    fn write_captions(&mut self, rows: &[Row], blocks: &mut Vec<Block>) {
+    fn write_captions(&mut self, rows: &[Row], blocks: &mut Vec<Block>, gaps: &mut Gaps) {
         let lone = std::mem::take(&mut self.lone);
         let captions = &mut self.context.captions;
         let is_set_off = |cell: &Cell| captions::is_set_off(cell, &rows[0].cells[0]);
         if self.context.head.is_some() {
-            if !lone.is_empty() {
-                captions.begin_sections(lone, rows, self.above.head, blocks);
-            }
+            let has_doubt =
+                !lone.is_empty() && captions.begin_sections(lone, rows, self.above, blocks);
             captions.note_row(&rows[0], blocks);
+            if has_doubt {
+                self.doubt(gaps);
+            }
         } else if self.columns.is_empty() || self.above.gap || lone.iter().any(is_set_off) {
             captions.begin_table(lone, blocks);
         } else {
@@ -313,7 +321,9 @@ impl Writer {
             }
             Some(head) => {
                 let named = record::by_name(row, head, &self.columns)?;
-                if named.is_doubtful {
+                let may_sign =
+                    rows.len() == 1 && words::is_signer(row.first()) && !head.has_usual_number(row);
+                if named.is_doubtful || may_sign {
                     self.doubt(gaps);
                 }
                 Ok(named.text)

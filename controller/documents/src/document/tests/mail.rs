@@ -53,6 +53,17 @@ pub fn outlook(streams: &[(&str, Vec<u8>)]) -> Vec<u8> {
 }
 
 #[test]
+fn quoted_html_is_marked_like_quoted_text() {
+    let page = "5 mg<blockquote><h1>Old</h1>10 mg<br>daily<blockquote>20 mg</blockquote></blockquote>Thanks";
+    let file = format!("{HEADERS}Content-Type: text/html\r\n\r\n{page}");
+    let expected = ["5 mg", "> Old", "> 10 mg\n> daily", "> > 20 mg", "Thanks"];
+    assert_eq!(
+        lines(Format::Text, file)[1..],
+        expected.map(|text| format!("Doses|{text}"))
+    );
+}
+
+#[test]
 fn attachments_are_read_below_their_names() {
     assert_eq!(
         lines(Format::Text, sample()),

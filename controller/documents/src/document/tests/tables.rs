@@ -2,6 +2,7 @@
 
 mod grid;
 mod layouts;
+mod lookalikes;
 mod markup;
 
 use super::{Format, lines, refusal};

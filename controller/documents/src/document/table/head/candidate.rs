@@ -1,5 +1,6 @@
 //! Rows that may be a head, together with the rows that they would name.
 
+use super::neighbour::{self, Neighbour};
 use super::{Above, Basis, Head, Verdict};
 use crate::document::table::evidence::{self, Body, Emphasis};
 use crate::document::table::{Cell, Row, labels, levels, words};
@@ -100,12 +101,18 @@ impl<'a> Candidate<'a> {
                 && labels::run_down(top, body));
         let cells = body.0.iter().take(3).flat_map(|row| &row.cells);
         let numbers = cells.filter(|cell| words::is_quantity(&cell.text) && body.is_numeric(cell));
+        let neighbour = neighbour::find(&self.levels, body);
         Verdict::Head(Head {
             basis,
             is_doubtful: basis == Basis::Place
+                || neighbour == Neighbour::Possible
                 || self.may_hold_details()
                 || levels::lacks_groups(&self.levels),
             has_label,
+            second_table: match neighbour {
+                Neighbour::At(column) if basis != Basis::Place => Some(column),
+                _ => None,
+            },
             has_bold_columns: labels::has_set_off_pairs(body.0[0]),
             numeric: numbers
                 .map(|cell| (cell.columns.start, cell.text.clone()))

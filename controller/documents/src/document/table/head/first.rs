@@ -3,7 +3,7 @@
 use super::candidate::Candidate;
 use super::{Above, Basis, Verdict};
 use crate::document::table::evidence::{self, Emphasis, is_mostly_names, known_names};
-use crate::document::table::{Row, labels, words};
+use crate::document::table::{Cell, Row, labels, words};
 
 /// A block of more rows than these is a table, not the details above one.
 pub const DETAIL_ROWS: usize = 4;
@@ -38,10 +38,58 @@ fn emphasized(candidate: Candidate<'_>) -> Verdict {
         && body.has_numbers(names)
         && (words::is_total(names.first()) || is_amid_data);
     if is_detail || is_data {
-        Verdict::Data
-    } else {
-        candidate.accept(Basis::Emphasis)
+        return Verdict::Data;
     }
+    bold_field(&candidate).unwrap_or_else(|| candidate.accept(Basis::Emphasis))
+}
+
+/// Judges a bold row that may begin a form, whose first value is often bold too.
+fn bold_field(candidate: &Candidate<'_>) -> Option<Verdict> {
+    let (row, body) = (candidate.names(), &candidate.body);
+    if row.is_head || candidate.levels.len() > 1 || words::is_corner(row.first()) {
+        return None;
+    }
+    let [_, value] = &row.cells[..] else {
+        let is_form = labels::has_worded_pairs(row) && labels::has_pairs(body.0[0]);
+        return is_form.then_some(Verdict::Data);
+    };
+    if names_values(value)
+        || body
+            .0
+            .iter()
+            .any(|row| row.cells.len() > 2 && !labels::has_pairs(row))
+    {
+        return None;
+    }
+    if labels::run_down(row, body) {
+        return Some(if body.is_uniform(value) {
+            Verdict::Suspect
+        } else {
+            Verdict::Data
+        });
+    }
+    let has_labels = body.0.iter().all(|row| labels::has_set_off_pairs(row));
+    (has_labels && !body.is_uniform(value)).then_some(Verdict::Suspect)
+}
+
+/// A form with unusual labels looks like a table of two columns, if its other values are numbers.
+fn may_be_field(candidate: &Candidate<'_>) -> bool {
+    let [label, value] = &candidate.names().cells[..] else {
+        return false;
+    };
+    candidate.body.is_uniform(value)
+        && !candidate.body.is_numeric(label)
+        && !words::is_corner(&label.text)
+        && !names_values(value)
+}
+
+/// Whether a cell's own words make it the name of a column, rather than a form's value.
+fn names_values(cell: &Cell) -> bool {
+    let text = &*cell.text;
+    words::is_name(text)
+        || words::is_year(text)
+        || words::is_measure(text)
+        || text.ends_with([')', '）', '%'])
 }
 
 fn plain(candidate: Candidate<'_>, expects_head: bool) -> Verdict {
@@ -77,7 +125,8 @@ fn plain(candidate: Candidate<'_>, expects_head: bool) -> Verdict {
     let is_amid_data = above.has_records && !above.gap && known_names(names) < 2;
     let is_unfit = is_amid_data || candidate.is_narrow() || evidence::has_placeholder(names);
     if !is_unfit && (candidate.is_shaded() || is_evident(&candidate, expects_head)) {
-        return candidate.accept(Basis::Content);
+        let may_be_form = !expects_head && !candidate.is_shaded() && may_be_field(&candidate);
+        return candidate.accept(Basis::Content).doubted_if(may_be_form);
     }
     let is_detail = candidate.rival.is_some() && body.0.len() <= DETAIL_ROWS;
     let is_form = names.cells.len() > 2 && labels::has_pairs(names);

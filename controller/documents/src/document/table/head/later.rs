@@ -15,6 +15,9 @@ pub fn judge(head: &Head, rows: &[Row], above: Above) -> Verdict {
     if !is_notable(head, rows, above) || words::is_total(rows[0].first()) {
         return Verdict::Data;
     }
+    if head.is_signed_in(&rows[0]) && !is_mostly_names(&rows[0]) && !rows[0].is_head {
+        return Verdict::Data;
+    }
     match Candidate::new(rows, above) {
         None => Verdict::Data,
         Some(candidate) if candidate.is_narrow() && !above.gap => Verdict::Data,
@@ -63,11 +66,30 @@ fn emphasized(candidate: Candidate<'_>, head: &Head) -> Verdict {
     }
     if is_record(&candidate) {
         Verdict::Data
-    } else if follows_break || known_names(names) > 0 || candidate.contrast() > 0 {
+    } else if is_bold_head(&candidate, follows_break) {
         candidate.accept(Basis::Emphasis)
     } else {
         Verdict::Suspect
     }
+}
+
+/// Whether a bold row of words has more of a head than a warning among the records has.
+fn is_bold_head(candidate: &Candidate<'_>, follows_break: bool) -> bool {
+    let (names, contrast) = (candidate.names(), candidate.contrast());
+    if is_mostly_names(names) || contrast > 1 {
+        return true;
+    }
+    if names.texts().any(words::is_remark) {
+        return false;
+    }
+    follows_break
+        || match &names.cells[..] {
+            // A usual name at the left may be a label, and any text may have a digit.
+            [_, name] => {
+                words::is_name(&name.text) || (contrast > 0 && candidate.body.is_uniform(name))
+            }
+            _ => known_names(names) > 0 || contrast > 0,
+        }
 }
 
 /// Judges a plain row that has some of the head's names.

@@ -80,6 +80,14 @@ fn the_fields_of_a_csv_stay_in_their_columns() {
             ",adult,,child,\ndrug,once,daily,kg,limit\nA,1,2,3,4\n",
             &["drug: A; adult once: 1; adult daily: 2; child kg: 3; child limit: 4"],
         ),
+        (
+            "name,fee,stock\nA,1,200,\nB,5,30\n",
+            &["A,1,200,", "name: B; fee: 5; stock: 30", "!ragged_rows 1"],
+        ),
+        (
+            "name,fee,stock\nA,1,20,\nB,5,30,\n",
+            &["name: A; fee: 1; stock: 20", "name: B; fee: 5; stock: 30"],
+        ),
         ("name,fee\nA,\u{1b}[1;32m5\u{1b}[0m\n", &["name: A; fee: 5"]),
         (
             "name,fee\n\nA,1\n\nB,2\n",
