@@ -125,6 +125,33 @@ class Content(Single):
             user.visit("documents")
             expect(user.button("New knowledge base")).to_be_visible()
 
+    def test_a_corrected_document_replaces_the_old_one_and_no_file_is_stranded(self):
+        user = self.user(self.ready)
+        user.visit("documents")
+        user.press("New knowledge base")
+        user.submit("Create", {"Name": "doses"})
+        user.fill({"Attribute of these files": "patient=4711"})
+        user.page.locator(".drop").evaluate(DROP, {"dosage.md": "Take 50 mg."})
+        expect(user.row("patient=4711")).to_contain_text("ready")
+        user.page.locator(".drop").evaluate(DROP, {"dosage.md": "Take 5 mg only."})
+        self.assert_sound(user, "replace")
+        user.submit("Upload")
+        expect(user.row("dosage.md")).to_have_count(1)
+        expect(user.row("dosage.md")).to_contain_text("15 B")
+        user.press("Attributes", user.row("dosage.md"))
+        user.submit("Save", {"Attributes": '{"state": "withdrawn"}'})
+        expect(user.row("dosage.md")).to_contain_text("state=withdrawn")
+        self.assert_sound(user, "versions")
+
+        user.visit("documents")
+        user.press("Remove", user.row("doses"))
+        user.submit("Remove")
+        user.press("Unused files")
+        expect(user.front.get_by_text("dosage.md")).to_have_count(2)
+        user.submit("Erase")
+        user.press("Unused files")
+        expect(user.front).to_contain_text("Nothing to show.")
+
     def test_notes_and_word_lists_stay_text_also_in_a_spreadsheet(self):
         user = self.changer("keys")
         user.press("New key")

@@ -129,7 +129,10 @@ impl Format {
     /// Returns `None` for what may be text.
     pub(crate) fn of_binary(file: &[u8]) -> Result<Option<Self>, Error> {
         if let Some(format) = open_document(file) {
-            Ok(Some(format))
+            match is_encrypted_open_document(file) {
+                true => Err(Error::Password(format.noun())),
+                false => Ok(Some(format)),
+            }
         } else if file.starts_with(ZIP) {
             zipped(file).map(Some)
         } else if file.starts_with(COMPOUND_FILE) {
@@ -215,6 +218,11 @@ fn open_document(file: &[u8]) -> Option<Format> {
         b"pres" => Some(Format::Ppt),
         _ => None,
     }
+}
+
+fn is_encrypted_open_document(file: &[u8]) -> bool {
+    let manifest = Package::open(file).and_then(|package| package.part("meta-inf/manifest.xml"));
+    manifest.is_ok_and(|xml| xml.contains(":encryption-data"))
 }
 
 fn zipped(file: &[u8]) -> Result<Format, Error> {

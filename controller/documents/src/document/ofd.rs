@@ -8,7 +8,6 @@ mod text;
 
 use std::collections::HashMap;
 
-use hayro_interpret::kurbo::{Affine, Rect};
 use roxmltree::{Document, Node};
 
 use super::gaps::{Gap, Gaps};
@@ -16,6 +15,7 @@ use super::outline::Block;
 use super::package::{Package, Xml, parse};
 use super::pdf::{Drawing, Pages};
 use super::{Error, Scans, damaged};
+use crate::document::pdf::kurbo::{Affine, Rect};
 use canvas::Canvas;
 
 /// The entry that lists the documents of a file.

@@ -35,6 +35,7 @@ mod weight;
 use hayro_interpret::InterpreterCache;
 use hayro_interpret::hayro_syntax::object::{Array, Dict};
 use hayro_interpret::hayro_syntax::{DecryptionError, LoadPdfError, Pdf};
+pub(super) use hayro_interpret::kurbo;
 use hayro_interpret::kurbo::Rect;
 
 use super::gaps::{Gap, Gaps};

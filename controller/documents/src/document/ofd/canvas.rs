@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 
-use hayro_interpret::kurbo::{Affine, Point, Rect, Size};
 use roxmltree::Node;
 
 use super::{number, numbers, rectangle, text};
@@ -10,6 +9,7 @@ use crate::document::Error;
 use crate::document::gaps::{Gap, Gaps};
 use crate::document::package::Xml;
 use crate::document::pdf::Drawing;
+use crate::document::pdf::kurbo::{Affine, Point, Rect, Size};
 
 /// Groups of objects can use each other, so a small file can draw without end.
 const DEPTH: usize = 32;

@@ -3,12 +3,12 @@
 //! The file says where each one begins, but only its font knows where it ends. Most files name a font
 //! without including it, so widths are estimated.
 
-use hayro_interpret::kurbo::{Affine, Point, Vec2};
 use roxmltree::Node;
 
 use super::number;
 use crate::document::package::Xml;
 use crate::document::pdf::Glyph;
+use crate::document::pdf::kurbo::{Affine, Point, Vec2};
 use crate::document::symbols;
 
 /// Up to this step to the next character, in ems, there is no room for a space after any character.

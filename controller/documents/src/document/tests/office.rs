@@ -5,6 +5,7 @@ use std::io::{Cursor, Write};
 use zip::write::SimpleFileOptions;
 
 use super::{Format, lines, numerals};
+use crate::document::{Error, Scans};
 
 /// Each further part is named by its kind, which is also the id of the link to it.
 fn package(folder: &str, main: &str, xml: &str, parts: &[(&str, &str)]) -> Vec<u8> {
@@ -334,4 +335,21 @@ fn a_file_that_word_inserts_is_read_in_its_place() {
         lines(Format::Docx, docx(&body, &[("page.html", "<p>b</p>")])),
         ["a", "b", "c"]
     );
+}
+
+#[test]
+fn an_open_document_with_a_password_is_refused_for_that_reason() {
+    let mut archive = zip::ZipWriter::new(Cursor::new(Vec::new()));
+    let options = SimpleFileOptions::default();
+    let stored = options.compression_method(zip::CompressionMethod::Stored);
+    for (name, content) in [
+        ("mimetype", "application/vnd.oasis.opendocument.spreadsheet"),
+        ("META-INF/manifest.xml", "<manifest:encryption-data/>"),
+    ] {
+        archive.start_file(name, stored).unwrap();
+        archive.write_all(content.as_bytes()).unwrap();
+    }
+    let file = archive.finish().unwrap().into_inner();
+    let read = crate::document::read(Format::Xls, Scans::Omit, &file);
+    assert!(matches!(read, Err(Error::Password(_))), "{read:?}");
 }
