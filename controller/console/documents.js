@@ -171,15 +171,14 @@ function storePage(state, key, id) {
         state,
         { title: t("Documents"), rows, words: (file) => [file.filename, t(STATES[file.status] ?? file.status)] },
         [
-          [t("Name"), (file) => file.filename, "wrap"],
+          [
+            t("Name"),
+            (file) => [file.filename, Object.entries(file.attributes).map((pair) => muted(pair.join("=")))],
+            "text",
+          ],
           [t("State"), (file) => badge(STATES[file.status] ?? file.status)],
           [t("Size"), (file) => size(file.file_bytes), "number"],
           [t("Created"), (file) => date(file.created_at * 1000)],
-          [
-            t("Attributes"),
-            (file) => Object.entries(file.attributes).map((pair) => h("div", null, pair.join("="))),
-            "wrap",
-          ],
           [
             t("Not read"),
             (file) => problems(file).map(({ message }) => h("div", { class: "warning" }, message)),
@@ -194,7 +193,7 @@ function storePage(state, key, id) {
               button(t("Attributes"), () => changeAttributes(file)),
               button(t("Remove"), () => remove(file)),
             ],
-            "actions",
+            "actions many",
           ],
         ],
       ),
