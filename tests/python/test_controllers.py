@@ -133,6 +133,8 @@ class Controllers(unittest.TestCase):
             bed.add(node, C1)
             bed.start(node)
             bed.wait_for_vote(node)
+        # Only a later entry makes sure that their disks know that the last change is committed.
+        bed.izar("tenants set clinic", C5)
         bed.kill(*ALL)
         shutil.rmtree(bed.folder / C3)
         (bed.folder / "earlier").rename(bed.folder / C3)
