@@ -182,7 +182,9 @@ async fn chat(controller: &Controller) -> anyhow::Result<()> {
     if is_strict {
         opening.terms.replicated = Replication::Strict;
     }
-    let thing = is_stored.then(|| add_thing(controller, turn, owner, root, 40));
+    // Only a text of several sectors can be torn.
+    let bytes = pick(&mut rand::rng(), &[40, 1_500]);
+    let thing = is_stored.then(|| add_thing(controller, turn, owner, root, bytes));
 
     if let Reply::Rejected(rejection) = controller.raft.propose(Command::OpenTurn(opening)).await? {
         ledger().turns[number].is_refused = true;

@@ -55,6 +55,7 @@ struct Status {
     is_serving: AtomicBool,
     leads: AtomicBool,
     has_date: AtomicBool,
+    has_fallen_behind: AtomicBool,
     applied: AtomicU64,
     is_terminated: AtomicBool,
 }
@@ -108,6 +109,11 @@ impl Process {
     /// Whether its site has a replicated date.
     pub fn has_date(&self) -> bool {
         self.status.has_date.load(SeqCst)
+    }
+
+    /// Whether it stops because the leader's log no longer reaches back to its own.
+    pub fn has_fallen_behind(&self) -> bool {
+        self.status.has_fallen_behind.load(SeqCst)
     }
 
     /// How many entries of the log it has applied.
@@ -199,6 +205,7 @@ async fn run(site: usize, calls: Receiver<Call>, status: &Status) -> anyhow::Res
         end = serving => end,
         () = terminated() => End::Asked,
     };
+    status.has_fallen_behind.store(end == End::Behind, SeqCst);
     node.stop(end, async { status.is_serving.store(false, SeqCst) })
         .await
 }

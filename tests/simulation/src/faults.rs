@@ -34,6 +34,8 @@ const ELECT_WITHIN: Duration = Duration::from_secs(120);
 const FIRST_ENTRIES: u64 = 5;
 /// How long an old copy may take to rejoin on a healthy site, and the site to become healthy before.
 const REJOIN_WITHIN: Duration = Duration::from_secs(90);
+/// Long enough for a starting controller to find that no other one answers.
+const ASK_ALL_WITHIN: Duration = Duration::from_secs(8);
 
 macro_rules! faults {
     ($($(#[$doc:meta])* $name:ident,)*) => {
@@ -133,6 +135,12 @@ fn strike_for(world: &World, time: Duration) {
         for (_, repair) in repairs.extract_if(.., |(at, _)| *at <= now) {
             kernel::with(repair);
         }
+        for id in world.those(|server| server.must_copy) {
+            world.with(id, |server| server.must_copy = false);
+            if random.random_bool(0.7) {
+                Strike::aim_at(world, id, ASK_ALL_WITHIN).isolate();
+            }
+        }
         if now >= next {
             let fault = pick(&mut random, &world.plan.faults);
             let mut strike = Strike::aim(world);
@@ -188,12 +196,28 @@ impl<'a> Strike<'a> {
             )
         });
         let longest_ms = pick(&mut random, &[300, 3_000, 12_000]);
+        let lasts_ms = random.random_range(longest_ms / 10..longest_ms);
+        Self::aim_at(world, id, Duration::from_millis(lasts_ms))
+    }
+
+    fn aim_at(world: &'a World, id: ServerId, lasts: Duration) -> Self {
         Self {
             world,
             id,
             site: world.with(id, |server| server.site),
-            lasts: Duration::from_millis(random.random_range(longest_ms / 10..longest_ms)),
-            random,
+            lasts,
+            random: rand::rng(),
+        }
+    }
+
+    /// Cuts the server off from its site, and waits until that ends. Chance alone hardly ever hits the short time
+    /// in which a controller copies the state.
+    fn isolate(&mut self) {
+        let mut others = self.whole_site();
+        others.retain(|other| *other != self.id);
+        if let Some(repair) = self.cut(vec![self.id], others, true) {
+            sleep(self.lasts);
+            kernel::with(repair);
         }
     }
 

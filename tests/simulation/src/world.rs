@@ -61,6 +61,8 @@ pub struct Server {
     /// Whether systemd keeps it running.
     pub is_enabled: bool,
     pub down_until: Duration,
+    /// Set when it restarts to copy another member's state, until the faults have seen that.
+    pub must_copy: bool,
     pub process: Option<Process>,
     /// An earlier state of its disk.
     pub snapshot: Option<Image>,
@@ -151,6 +153,7 @@ impl World {
             is_whole: true,
             is_enabled: false,
             down_until: Duration::ZERO,
+            must_copy: false,
             process: None,
             snapshot: None,
         });
@@ -348,6 +351,7 @@ impl Server {
             self.is_whole |= process.is_serving();
             return;
         };
+        self.must_copy |= process.has_fallen_behind();
         self.process = None;
         let name = &self.name;
         match exit {
