@@ -50,6 +50,9 @@ pub enum Command {
         /// Unload the model after this long without requests, such as 10m; 0 keeps it loaded
         #[arg(long, value_name = "TIME", group = "option", value_parser = deploy::idle_seconds)]
         idle_after: Option<u32>,
+        /// Cut texts that are too long for this embedding model, instead of refusing them; the answer names each one
+        #[arg(long, value_name = "BOOL", group = "option")]
+        truncate_inputs: Option<bool>,
     },
     /// Show the last lines that a deployment's workers have logged, and why they restarted
     Logs(logs::Options),
@@ -97,9 +100,14 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
             max_answer_tokens,
             exact_prompt,
             idle_after,
+            truncate_inputs,
         } => {
             let path = format!("/v1/deployments/{}/options", escape(&name));
-            let body = json!({ "max_answer_tokens": max_answer_tokens, "exact_prompt": exact_prompt, "idle_after_s": idle_after });
+            let mut body = json!({ "max_answer_tokens": max_answer_tokens, "exact_prompt": exact_prompt, "idle_after_s": idle_after });
+            // Earlier controllers refuse the field even if it is null.
+            if let Some(truncates) = truncate_inputs {
+                body["truncate_inputs"] = truncates.into();
+            }
             let set: Value = admin.put(&path, &body).await?;
             let limit = max_answer_tokens.map(|tokens| match tokens {
                 0 => format!("answers of {name} are limited only by its context\n"),
@@ -110,7 +118,14 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
                 false => format!("prompts of {name} are adapted to agents\n"),
             });
             let idle = idle_after.map(|seconds| format!("{name} {}\n", deploy::idling(seconds)));
-            let changes: String = limit.into_iter().chain(prompt).chain(idle).collect();
+            let inputs = truncate_inputs.map(|truncates| match truncates {
+                true => format!("texts that are too long for {name} are cut\n"),
+                false => format!("texts that are too long for {name} are refused\n"),
+            });
+            let changes: String = [limit, prompt, idle, inputs]
+                .into_iter()
+                .flatten()
+                .collect();
             show::print(common.json, &set, |_| changes.clone())
         }
         Command::Logs(options) => logs::run(options, common).await,
@@ -280,6 +295,10 @@ fn human_deployments(deployments: &Deployments) -> String {
         if d.options.exact_prompt == Some(true) {
             let exact = "prompts are exactly the vendor's".to_owned();
             rows.push(vec![String::new(), String::new(), String::new(), exact]);
+        }
+        if d.options.truncate_inputs == Some(true) {
+            let cut = "texts that are too long are cut".to_owned();
+            rows.push(vec![String::new(), String::new(), String::new(), cut]);
         }
         if let Some(seconds) = d.options.idle_after_s {
             rows.push(vec![

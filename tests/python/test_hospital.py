@@ -194,3 +194,14 @@ class Hospital(Cluster):
         self.assertEqual(("".join(event.delta for event in deltas), done.text), (whole.text, whole.text))
         self.assertIn("use WAV", self.refusal(transcribe, model=SPEECH, file=EXAMPLES / "pharmacy.pdf"))
         self.assertIn(f"use {SPEECH}", self.refusal(transcribe, model=CHAT, file=recording))
+
+    def test_a_recording_is_translated_and_a_temperature_repeats_its_transcript(self):
+        audio, request = self.openai(max_retries=5).audio, {"model": SPEECH, "file": EXAMPLES / "night-report.mp3"}
+        expected = json.loads((ROOT / "tests/golden/speech/night-report.json").read_text())["segments"]
+        words = {word for segment in expected for word in segment["text"].split()}
+        translated = audio.translations.create(**request).text
+        warm, again = (audio.transcriptions.create(**request, temperature=0.3, response_format="verbose_json") for _ in range(2))
+        self.assertEqual(warm.text, again.text)
+        self.assertAlmostEqual(warm.segments[0].temperature, 0.3, places=5)
+        for text in (translated, warm.text):
+            self.assertGreater(len(words & set(text.split())), len(words) / 2, text)

@@ -11,10 +11,11 @@ use izar_common::prefix::Sketch;
 use izar_formats::model::whisper::PIECE_SAMPLES;
 use izar_kernels::cpu::pool::Threads;
 use izar_models::Error;
-use izar_models::whisper::Whisper;
+use izar_models::whisper::{Chance, Whisper};
 
 use super::executor::{Executor, Outcome};
 use super::inputs::Limits;
+use super::sampler::mix;
 use super::{Engine, Events, State, Watch};
 
 /// An engine for a speech model.
@@ -35,6 +36,8 @@ struct Piece {
     samples: Vec<i16>,
     prompt: Vec<Token>,
     max_tokens: usize,
+    temperature: f32,
+    seed: u64,
     /// How many tokens the controller has already. They are computed again, but not sent.
     delivered: usize,
     is_scored: bool,
@@ -53,8 +56,16 @@ impl Transcriber {
         let load = move || {
             let (whisper, limits) = load()?;
             let one = move |piece: Piece, stop: &AtomicBool| {
-                let heard =
-                    whisper.transcribe(&piece.samples, &piece.prompt, piece.max_tokens, stop)?;
+                let uniform = |at: usize| {
+                    let bits = mix(mix(piece.seed).wrapping_add(at as u64));
+                    (bits >> 11) as f64 / (1_u64 << 53) as f64
+                };
+                let chance = (piece.temperature > 0.0).then_some(Chance {
+                    temperature: piece.temperature,
+                    uniform: &uniform,
+                });
+                let (samples, prompt) = (&piece.samples, &piece.prompt);
+                let heard = whisper.transcribe(samples, prompt, piece.max_tokens, chance, stop)?;
                 let tokens: Vec<_> = heard.tokens.into_iter().skip(piece.delivered).collect();
                 let scored = if piece.is_scored { tokens.len() } else { 0 };
                 Some((tokens, vec![heard.confidence; scored]))
@@ -119,6 +130,8 @@ impl Piece {
         Ok(Self {
             samples: samples.map(|bytes| i16::from_le_bytes(*bytes)).collect(),
             max_tokens: job.sampling.max_tokens as usize,
+            temperature: job.sampling.temperature,
+            seed: job.sampling.seed,
             delivered: job.delivered.len(),
             is_scored: job.sampling.logprobs.is_some(),
             prompt: job.prompt,

@@ -35,6 +35,15 @@ pub struct Transcript {
     pub confidence: Logprobs,
 }
 
+/// How tokens are drawn if not the likeliest are taken.
+#[derive(Clone, Copy)]
+pub struct Chance<'a> {
+    /// Above 0.
+    pub temperature: f32,
+    /// A number in [0, 1) for each position of the transcript.
+    pub uniform: &'a dyn Fn(usize) -> f64,
+}
+
 /// A loaded model.
 pub struct Whisper {
     ops: Ops,
@@ -157,8 +166,9 @@ impl Whisper {
         })
     }
 
-    /// Continues a prompt with the transcript of at most 30 s of sound, greedily. If the prompt lacks
-    /// the language, the result begins with it. Returns `None` soon after `stop` is set.
+    /// Continues a prompt with the transcript of at most 30 s of sound, greedily unless there is a
+    /// `chance`. If the prompt lacks the language, the result begins with it. Returns `None` soon after
+    /// `stop` is set.
     ///
     /// The prompt has 1 to `context` tokens, all of the vocabulary.
     pub fn transcribe(
@@ -166,6 +176,7 @@ impl Whisper {
         samples: &[i16],
         prompt: &[Token],
         most: usize,
+        chance: Option<Chance<'_>>,
         stop: &AtomicBool,
     ) -> Option<Transcript> {
         let (speech, mut memories) = (&self.speech, self.listen(samples));
@@ -191,7 +202,7 @@ impl Whisper {
                 tokens.extend([rules::language(speech, &logits), speech.transcribe]);
                 begin = tokens.len();
             } else if is_last {
-                let (token, its) = rules::draw(speech, &tokens[begin..], &mut logits);
+                let (token, its) = rules::draw(speech, &tokens[begin..], &mut logits, chance);
                 logprob += its;
                 if token == speech.end {
                     break;

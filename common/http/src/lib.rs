@@ -105,11 +105,11 @@ pub async fn read(body: Incoming, limit: usize) -> anyhow::Result<Bytes> {
     }
 }
 
-/// The `user:password` in a URL.
-fn credentials(uri: &Uri) -> Option<String> {
+/// The `user:password` in a URL, with its escapes decoded.
+fn credentials(uri: &Uri) -> Option<Vec<u8>> {
     let (text, _) = uri.authority()?.as_str().rsplit_once('@')?;
     let (user, password) = text.split_once(':').unwrap_or((text, ""));
-    Some(format!("{user}:{password}"))
+    Some(percent_encoding::percent_decode_str(&format!("{user}:{password}")).collect())
 }
 
 /// The value of a header for basic authentication.

@@ -6,7 +6,6 @@
 use anyhow::{Context, bail, ensure};
 use hyper::{Request, Uri};
 use hyper_util::rt::TokioIo;
-use percent_encoding::percent_decode_str;
 
 use crate::{Body, Io, Server, USER_AGENT, basic, credentials};
 
@@ -35,11 +34,10 @@ impl Proxy {
             "socks" | "socks4" | "socks4a" | "socks5" | "socks5h" => true,
             _ => bail!(INVALID),
         };
-        let decoded = credentials(&uri).map(|text| Vec::from_iter(percent_decode_str(&text)));
         Ok(Self {
             is_socks,
             server: Server::of(&uri),
-            authorization: decoded.map(basic),
+            authorization: credentials(&uri).map(basic),
             exceptions: String::new(),
         })
     }

@@ -264,11 +264,11 @@ fn the_proxy_and_the_server_each_get_only_their_own_password() {
     let mock = Mock::start(&["HTTP/1.0 200 Connection established\r\n\r\n", OK], None);
     let address = &mock.address;
     let proxy = Proxy::new(&format!("a:b%40@{address}")).unwrap();
-    let url = format!("http://c:d@{address}/");
+    let url = format!("http://c:d%40%2F@{address}/");
     assert_eq!(get(&client(Route::Proxy(proxy)), &url), "ok");
 
     assert!(mock.head(0).starts_with(&format!("CONNECT {address} ")));
-    for (head, credentials) in [(mock.head(0), "a:b@"), (mock.head(1), "c:d")] {
+    for (head, credentials) in [(mock.head(0), "a:b@"), (mock.head(1), "c:d@/")] {
         assert!(head.contains(&basic(credentials)), "{head}");
         assert_eq!(head.matches("Basic").count(), 1, "{head}");
     }

@@ -237,6 +237,15 @@ pub(super) fn byte_chars() -> HashMap<char, u8> {
     map
 }
 
+/// Which special tokens add their names to an answer. Those that end it never do.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub enum Special {
+    #[default]
+    None,
+    Only(Vec<Token>),
+    All,
+}
+
 /// Decodes one answer token by token. The concatenated pieces equal the text of all tokens decoded
 /// at once.
 pub struct Detokenizer {
@@ -247,6 +256,7 @@ pub struct Detokenizer {
     leading: Leading,
     /// Special tokens that add their names.
     markers: Markers,
+    special: Special,
 }
 
 /// Does not print the answer.
@@ -266,11 +276,17 @@ impl Detokenizer {
             pending: Vec::new(),
             leading,
             markers: Markers::default(),
+            special: Special::None,
         }
     }
     /// Also shows these special tokens.
     pub fn with_markers(mut self, markers: &Markers) -> Self {
         self.markers = markers.clone();
+        self
+    }
+    /// Also shows the special tokens that a client has asked for.
+    pub fn with_special(mut self, special: Special) -> Self {
+        self.special = special;
         self
     }
     /// For an answer that continues a text: keeps a space at its beginning, which separates the
@@ -288,8 +304,12 @@ impl Detokenizer {
     }
     /// Like `push`, but appends to `out`.
     pub fn push_to(&mut self, token: Token, out: &mut String) {
+        let name;
         let mut bytes = self.text.table.get(token);
-        if bytes.is_empty()
+        if bytes.is_empty() && self.shows(token) {
+            name = self.text.token_name(token);
+            bytes = &name;
+        } else if bytes.is_empty()
             && let Some((_, name)) = self.markers.iter().find(|(marker, _)| *marker == token)
         {
             bytes = name.as_bytes();
@@ -310,6 +330,14 @@ impl Detokenizer {
             joined.extend_from_slice(bytes);
             self.pending = release(&joined, out).to_vec();
         }
+    }
+    fn shows(&self, token: Token) -> bool {
+        let is_wanted = match &self.special {
+            Special::None => false,
+            Special::Only(tokens) => tokens.contains(&token),
+            Special::All => true,
+        };
+        is_wanted && !self.text.eos.contains(&token)
     }
     /// Ends the answer. An incomplete character becomes U+FFFD.
     pub fn finish(&mut self) -> String {
@@ -349,6 +377,11 @@ mod tests {
     fn text(pieces: Vec<Vec<u8>>, leading: Leading) -> Arc<Text> {
         let table = Table::from_pieces(pieces.into_iter(), leading);
         Arc::new(Text {
+            description: crate::Description {
+                bos: None,
+                eos: None,
+                chat_template: None,
+            },
             language: crate::Language::Echo,
             table,
             eos: Vec::new(),

@@ -43,6 +43,9 @@ pub enum DeepSeek {
 }
 
 impl DeepSeek {
+    /// What the vendor puts between the parts of a message.
+    pub(super) const SEPARATOR: &str = "\n\n";
+
     /// Finds it by a `model_type` or a GGUF architecture.
     pub(super) fn of(architecture: &str) -> Option<Self> {
         match architecture {
@@ -175,30 +178,20 @@ fn numbered(number: usize) -> ImageSource {
     }
 }
 
-/// Texts and images are parts alike, with an empty line between them.
+/// Texts and images are parts alike.
 fn content(message: &Message) -> Prompt {
-    if message.attachments.is_empty() {
-        return Prompt::plain(message.parts().join("\n\n"));
-    }
-    let seams = message.seams.iter().map(|at| (*at, false));
-    let images = message.attachments.iter().map(|image| (image.at, true));
-    let mut cuts: Vec<_> = seams.chain(images).collect();
-    cuts.sort_unstable();
-    cuts.push((message.content.len(), false));
-
     let (mut parts, mut done) = (Vec::new(), 0);
-    for (at, is_image) in cuts {
-        if let Some(text) = message
-            .content
-            .get(done..at)
-            .filter(|text| !text.is_empty())
-        {
+    let places = message.attachments.iter().map(|image| Some(image.at));
+    for place in places.chain([None]) {
+        let end = place.unwrap_or(message.content.len());
+        let text = message.content.get(done..end);
+        if let Some(text) = text.filter(|text| !text.is_empty()) {
             parts.push(Prompt::plain(text));
-            done = at;
+            done = end;
         }
-        parts.extend(is_image.then(|| Prompt::special(DeepSeekV41::MARKER)));
+        parts.extend(place.map(|_| Prompt::special(DeepSeekV41::MARKER)));
     }
-    Prompt::join(&parts, "\n\n")
+    Prompt::join(&parts, DeepSeek::SEPARATOR)
 }
 
 /// `images` gives the numbers of its images.

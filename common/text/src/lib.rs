@@ -36,8 +36,8 @@ use izar_common::image::Image;
 use izar_formats::gguf;
 
 pub use bundle::{Bundle, Defaults};
-pub use decode::Detokenizer;
 use decode::Table;
+pub use decode::{Detokenizer, Special};
 pub use deepseek::DeepSeek;
 pub use embedding::{Embedding, Pooling, Prompts};
 use grammar::style::{Marker, Style};
@@ -117,6 +117,15 @@ pub struct Text {
     eos: Vec<Token>,
     defaults: Defaults,
     prompts: Prompts,
+    description: Description,
+}
+
+/// What a client needs to write whole prompts itself.
+#[derive(Debug)]
+pub struct Description {
+    pub bos: Option<String>,
+    pub eos: Option<String>,
+    pub chat_template: Option<String>,
 }
 
 enum Language {
@@ -161,6 +170,11 @@ impl Text {
     /// milliseconds.
     pub fn new(bundle: &Bundle) -> Result<Self, Error> {
         let prompts = bundle.prompts.clone().unwrap_or_default();
+        let description = Description {
+            bos: bundle.bos.clone(),
+            eos: bundle.eos_text.clone(),
+            chat_template: bundle.chat_template.clone(),
+        };
         let Some(json) = &bundle.tokenizer else {
             return Ok(Self {
                 language: Language::Echo,
@@ -168,6 +182,7 @@ impl Text {
                 eos: Vec::new(),
                 defaults: bundle.defaults,
                 prompts,
+                description,
             });
         };
         // By way of text, because deserializing a value would compile the library's large parser again.
@@ -247,6 +262,7 @@ impl Text {
             eos: bundle.eos.clone(),
             defaults: bundle.defaults,
             prompts,
+            description,
         })
     }
 
@@ -485,6 +501,14 @@ impl Text {
         }
     }
 
+    /// What stands between two text parts of a message: the vendor's separator, or else a line break.
+    pub fn part_separator(&self) -> &'static str {
+        match &self.language {
+            Language::Model(model) if model.deepseek.is_some() => DeepSeek::SEPARATOR,
+            _ => "\n",
+        }
+    }
+
     /// Whether its prompts describe the format of the answer.
     pub fn shows_format(&self) -> bool {
         matches!(&self.language, Language::Model(model) if model.deepseek.is_some())
@@ -542,6 +566,10 @@ impl Text {
     /// What an embedding model expects before its texts.
     pub fn prompts(&self) -> &Prompts {
         &self.prompts
+    }
+
+    pub fn description(&self) -> &Description {
+        &self.description
     }
 
     /// One more than the highest token that the tokenizer knows. The model itself may have more

@@ -8,7 +8,7 @@
 //! cut it, or join it with the next one.
 //!
 //! Text that the template searches for in messages (`</think>`) stays visible, and so do added
-//! tokens that are only text.
+//! tokens that are only text, and those that name the task of an OCR model.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -16,6 +16,7 @@ use std::collections::HashSet;
 use izar_common::chat::Token;
 use tokenizers::{AddedToken, NormalizedString, Normalizer, OffsetType, PreTokenizer, Tokenizer};
 
+use crate::deepseek::ocr;
 use crate::{Bundle, Error};
 
 /// The first private-use character of planes 15 and 16. Templates neither use nor strip these.
@@ -53,7 +54,7 @@ impl Guard {
         let ends = [bundle.bos.as_deref(), bundle.eos_text.as_deref()];
         let (mut markers, mut texts, mut tokens) = (Vec::new(), Vec::new(), HashSet::new());
         for (id, token) in tokenizer.get_added_tokens_decoder() {
-            if is_marker(&token, template, ends) {
+            if is_marker(&token, template, ends) && !ocr::is_task(bundle, &token.content) {
                 tokens.insert(id);
                 markers.push(token);
             } else {

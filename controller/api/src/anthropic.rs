@@ -1,6 +1,6 @@
 //! Anthropic's API as a dialect: `POST /v1/messages`, which many coding tools speak.
 //!
-//! It supports text, thinking and tools. Other content and features are refused, or left out and
+//! It supports text, images, documents, thinking and tools. Other content and features are refused, or left out and
 //! named if agents send them unasked. The API is documented at
 //! docs.anthropic.com under "Messages"; stories run the `anthropic` package against it.
 
@@ -21,12 +21,12 @@ use crate::openapi::Shape;
 pub mod count;
 mod document;
 mod events;
+mod messages;
+pub mod models;
 mod request;
 
 pub use document::routes as documented;
 
-/// Anthropic's clients send their key here, unless they were given a bearer token.
-const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 /// `false` tells clients not to retry automatically. OpenAI's packages know it as well, because the
 /// same generator writes them.
 const SHOULD_RETRY: HeaderName = HeaderName::from_static("x-should-retry");
@@ -54,7 +54,7 @@ impl Dialect for Messages {
     }
 
     fn proof<'a>(&self, headers: &'a HeaderMap) -> Result<Proof<'a>, Error> {
-        let key = match headers.get(API_KEY) {
+        let key = match headers.get(headers::API_KEY) {
             Some(key) => key.to_str().map_err(|_| Error::WrongKey),
             None => headers::bearer(headers),
         };
@@ -162,7 +162,8 @@ enum Block<'a> {
     },
     Text {
         text: &'a str,
-        citations: (),
+        /// Some clients require the field, and others refuse null.
+        citations: [(); 0],
     },
     ToolUse {
         id: String,
@@ -209,7 +210,7 @@ fn blocks<'a>(head: &Head, choice: &'a Choice) -> Vec<Block<'a>> {
     if !choice.text.is_empty() || choice.calls.is_empty() {
         blocks.push(Block::Text {
             text: &choice.text,
-            citations: (),
+            citations: [],
         });
     }
     blocks.extend(

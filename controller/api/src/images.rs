@@ -1,4 +1,4 @@
-//! Finds the file of an image in a request. Pure.
+//! Finds the content of an image or a file in a request. Pure.
 //!
 //! The media type is ignored, because clients often get it wrong and the file's first bytes tell it.
 
@@ -7,11 +7,15 @@ use std::fmt;
 use base64::Engine;
 use base64::alphabet::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use izar_common::chat::Message;
 use izar_common::image::Source;
+use izar_inference::attached::{Attached, Medium};
 use izar_inference::error::Error;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::{self, Deserializer, MapAccess, Visitor};
+
+use crate::content::Content;
 
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
@@ -40,6 +44,58 @@ struct Fields {
     url: Option<String>,
     data: Option<String>,
     file_id: Option<String>,
+    r#type: Option<String>,
+    content: Option<Content<TextPart>>,
+}
+
+#[derive(Debug, Deserialize)]
+struct TextPart {
+    text: Option<String>,
+}
+
+/// The fields of a file in OpenAI's formats.
+#[derive(Debug, Default, Deserialize, JsonSchema)]
+pub struct FileIn {
+    pub file_data: Option<String>,
+    pub file_url: Option<String>,
+    pub file_id: Option<String>,
+    pub filename: Option<String>,
+}
+
+impl Location {
+    /// The texts of one of Anthropic's documents, if it has them instead of a file.
+    pub fn take_texts(&mut self, field: &str) -> Result<Option<Vec<String>>, Error> {
+        let Self(fields) = self;
+        let texts = match (fields.r#type.as_deref(), fields.content.take()) {
+            (Some("text"), _) => fields.data.take().map(|text| vec![text]),
+            (Some("content"), Some(Content::Text(text))) => Some(vec![text]),
+            (Some("content"), Some(Content::Parts(parts))) => {
+                parts.into_iter().map(|part| part.text).collect()
+            }
+            (Some("content"), None) => None,
+            _ => return Ok(None),
+        };
+        let lacking = || wrong(field, "such a source must have text, and nothing else");
+        texts.map(Some).ok_or_else(lacking)
+    }
+}
+
+impl FileIn {
+    /// Adds the file to a message, as the part at `field`.
+    pub fn attach(self, message: &mut Message, field: String, attached: &mut Attached) {
+        let location = Location(Fields {
+            data: self.file_data,
+            url: self.file_url,
+            ..Fields::default()
+        });
+        let source = source(&field, Some(location), self.file_id);
+        attached.add(
+            message,
+            field,
+            Medium::File(self.filename.unwrap_or_default()),
+            source,
+        );
+    }
 }
 
 /// Whether the type of a content part means an image, in any dialect.
@@ -47,7 +103,7 @@ pub fn is_image(part_type: &str) -> bool {
     matches!(part_type, "image" | "image_url" | "input_image")
 }
 
-/// Reads the image of the part at `field`. Some dialects have `file_id` beside the location.
+/// Reads the content of the part at `field`. Some dialects have `file_id` beside the location.
 pub fn source(
     field: &str,
     location: Option<Location>,
@@ -75,7 +131,7 @@ pub fn inline(field: &str, text: &str) -> Result<Source, Error> {
             encoded
         }
         _ if !is_data_url(text) && text.contains([':', '.']) => {
-            let reason = "Izar fetches no URL and opens no path; send the image itself, as \
+            let reason = "Izar fetches no URL and opens no path; send the content itself, as in \
                           `data:image/jpeg;base64,…`, or upload it to /v1/files";
             return Err(wrong(field, reason));
         }

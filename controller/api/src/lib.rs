@@ -1,15 +1,18 @@
-//! The API that applications call: the listener, the routes, and the dialects `openai`, `anthropic` and
-//! `signed`. A dialect only reads requests and writes answers; `routes` lists them.
+//! The API that applications call: the listener, the routes, and the dialects `openai`, `anthropic`,
+//! `ollama` and `signed`. A dialect only reads requests and writes answers; `routes` lists them.
 //!
 //! Uses `izar-gateway` and what is below it. Only the daemon uses this crate.
 #![forbid(unsafe_code)]
 
 mod anthropic;
 mod content;
+mod dates;
 mod images;
 mod listener;
+mod ollama;
 mod openai;
 mod openapi;
+mod paths;
 mod routes;
 mod schema;
 mod server;

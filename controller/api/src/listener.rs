@@ -39,9 +39,13 @@ use tokio_rustls::rustls::{ServerConfig, server};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::paths;
+use expect::{Inviting, Streams};
 use goaway::Goaway;
 use head::{Active, HeadTimeout, Requests};
 
+mod expect;
+mod frames;
 mod goaway;
 mod head;
 
@@ -290,11 +294,20 @@ impl Acceptor {
         // Cleared by the first request from a client that loses answers after GOAWAY.
         let client_handles_goaway = Arc::new(AtomicBool::new(true));
         let requests = Arc::new(Requests::default());
+        let streams = http2.then(Streams::default);
+        let stream: Box<dyn Io> = match &streams {
+            Some(streams) => Box::new(Inviting::new(stream, streams.clone())),
+            None => stream,
+        };
         let service = {
             let (front, requests, draining) =
                 (self.front.clone(), requests.clone(), self.draining.clone());
             let client_handles_goaway = client_handles_goaway.clone();
-            service_fn(move |request: Request<Incoming>| {
+            service_fn(move |mut request: Request<Incoming>| {
+                if let Some(streams) = &streams {
+                    streams.deliver(request.headers());
+                }
+                paths::rename(request.uri_mut());
                 if http2 && !handles_goaway(request.headers()) {
                     client_handles_goaway.store(false, Relaxed);
                 }

@@ -25,7 +25,7 @@ use izar_inference::quota::Quotas;
 use izar_state::access::policy::Operation;
 use serde::Serialize;
 
-use crate::Parts;
+use crate::{Parts, anthropic};
 
 pub use batches::endpoints as batch_endpoints;
 pub use chat::Chat;
@@ -36,64 +36,71 @@ pub use responses::Responses;
 mod audio;
 mod batches;
 mod chat;
-mod completions;
+pub(crate) mod completions;
 mod document;
-mod embeddings;
+pub(crate) mod embeddings;
 pub mod error;
 mod fields;
 mod files;
 mod jobs;
 mod key;
 mod lifetime;
-mod logprobs;
+pub(crate) mod logprobs;
 mod models;
 mod objects;
-mod parameters;
+pub(crate) mod parameters;
 mod rerank;
 mod responses;
+mod score;
 mod sse;
 mod stores;
-mod thinking;
+pub(crate) mod thinking;
 mod tokens;
-mod tools;
-mod values;
+pub(crate) mod tools;
+pub(crate) mod values;
 
 /// The name of this API in metrics.
 pub const NAME: &str = "openai";
 
 /// Which of the two dialects a request is in, for what they share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+pub enum Kind {
     Chat,
     Completion,
 }
 
 /// The routes of requests for vectors, with what reads them. vLLM serves rankings at all three
-/// paths; Cohere's clients use the last one.
-const VECTORS: [(&str, Parse); 4] = [
+/// paths; Cohere's clients use `/v2`.
+const VECTORS: [(&str, Parse); 6] = [
     ("/v1/embeddings", embeddings::parse),
     ("/v1/rerank", rerank::parse),
     ("/rerank", rerank::parse),
     ("/v2/rerank", rerank::parse),
+    ("/v1/score", score::parse),
+    ("/score", score::parse),
 ];
 
 /// Other routes of this API, for metrics.
-const OTHERS: [&str; 5] = [
+const OTHERS: [&str; 7] = [
     "/v1/key",
     "/v1/usage",
     "/v1/models",
     "/tokenize",
     "/detokenize",
+    "/tokenizer_info",
+    "/v1/user/balance",
 ];
 
 /// Routes that count as one in metrics, each with all paths that continue it.
-const FAMILIES: [&str; 6] = [
+const FAMILIES: [&str; 8] = [
     batches::ROUTE,
     "/v1/files",
     "/v1/vector_stores",
     "/v1/fine_tuning/jobs",
     "/v1/fine_tuning/adapters",
+    responses::conversations::ROUTE,
     audio::ROUTE,
+    audio::TRANSLATIONS,
 ];
 
 /// Finds the route that serves a path, unless it belongs to a dialect.
@@ -140,6 +147,20 @@ pub fn routes(handles: &Handles, parts: &Parts) -> Router<Gateway> {
                     .available()
                     .counted(),
             ),
+        )
+        .route(
+            "/tokenizer_info",
+            get(
+                Endpoint::new(&Chat, Operation::Models, &tokens, tokens::describe)
+                    .available()
+                    .counted(),
+            ),
+        )
+        .route(
+            "/v1/user/balance",
+            get(Endpoint::new(&Chat, None, &handles.quotas, key::balance)
+                .available()
+                .counted()),
         )
         .route(
             "/v1/key",
@@ -199,8 +220,14 @@ fn stored_routes(handles: &Handles, parts: &Parts) -> Router<Gateway> {
         tags: parts.tags.clone(),
         batches: parts.batches.clone(),
     });
+    let conversations = Arc::new(responses::conversations::Handles {
+        inference: handles.inference.clone(),
+        contexts: handles.contexts.clone(),
+        budget: handles.budget.clone(),
+    });
 
     let router = responses::routes::all(responses);
+    let router = responses::conversations::routes(router, conversations);
     let router = files::routes(router, files);
     let router = stores::routes(router, stores);
     let router = jobs::routes(router, jobs);
@@ -214,7 +241,8 @@ async fn usage(quotas: Arc<Quotas>, taken: Taken) -> Result<Response<Body>, Erro
 }
 
 async fn list_models(handles: Arc<models::Handles>, taken: Taken) -> Result<Response<Body>, Error> {
-    Ok(json(models::list(&handles, &taken.caller)))
+    let list = models::list(&handles, &taken.caller);
+    Ok(json(anthropic::models::adapt(&taken.head.headers, list)))
 }
 
 async fn show_model(
@@ -224,7 +252,8 @@ async fn show_model(
     // A name that is not UTF-8 is as unknown as an empty one.
     let name = Path::<String>::from_request_parts(&mut taken.head, &()).await;
     let name = name.map(|Path(name)| name).unwrap_or_default();
-    models::one(&handles, &taken.caller, &name).map(json)
+    let model = models::one(&handles, &taken.caller, &name)?;
+    Ok(json(anthropic::models::adapt(&taken.head.headers, model)))
 }
 
 fn json(body: Vec<u8>) -> Response<Body> {
@@ -244,6 +273,9 @@ struct UsageOut {
     completion_tokens: u32,
     completion_tokens_details: CompletionTokens,
     total_tokens: u32,
+    /// DeepSeek's names for the cached tokens of the prompt, and for the others.
+    prompt_cache_hit_tokens: u32,
+    prompt_cache_miss_tokens: u32,
 }
 
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -280,6 +312,8 @@ impl From<Usage> for UsageOut {
                 rejected_prediction_tokens: drafted.any().map(|drafted| drafted.rejected),
             },
             total_tokens: prompt_tokens + completion_tokens,
+            prompt_cache_hit_tokens: cached_tokens,
+            prompt_cache_miss_tokens: prompt_tokens.saturating_sub(cached_tokens),
         }
     }
 }

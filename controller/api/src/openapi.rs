@@ -153,9 +153,10 @@ impl Route {
     ) -> Self {
         let route = Self::get(dialect.route(), summary, Errors::Run, write_error);
         let route = route.answers(samples::answers(dialect), notes);
+        let streams = dialect.stream_type().split(';').next().unwrap_or(EVENTS);
         Self {
             api: dialect.name(),
-            ..route.text(EVENTS, &samples::stream(dialect))
+            ..route.text(streams, &samples::stream(dialect))
         }
     }
 
@@ -217,7 +218,7 @@ impl Route {
     /// to some programs, and that of each event to others.
     pub fn text(mut self, kind: &'static str, example: &str) -> Self {
         let mut content = json!({"example": example});
-        if kind != EVENTS {
+        if kind != EVENTS && !kind.ends_with("ndjson") {
             content["schema"] = json!({"type": "string"});
         }
         self.answers.insert(kind, content);
@@ -394,7 +395,7 @@ pub fn document(routes: &[Route], admin: Value) -> Vec<u8> {
         "openapi": "3.1.0",
         "info": {
             "title": "Izar",
-            "description": "Language models on your own servers, with the APIs of OpenAI and Anthropic, a signed API under `/api`, and the admin API under `/admin`.",
+            "description": "Language models on your own servers, with the APIs of OpenAI, Anthropic and Ollama, a signed API under `/api/v1`, and the admin API under `/admin`.",
             "version": env!("CARGO_PKG_VERSION"),
         },
         "servers": [{"url": "/"}],
@@ -479,6 +480,8 @@ mod tests {
             "openai",
             "anthropic.rs",
             "anthropic",
+            "ollama.rs",
+            "ollama",
             "signed.rs",
             "signed",
         ] {

@@ -23,7 +23,7 @@ use izar_inference::{Handles, auth};
 use izar_state::access::policy::Operation;
 use serde_json::Value;
 
-use crate::{Parts, anthropic, openai, openapi, signed, spans};
+use crate::{Parts, anthropic, ollama, openai, openapi, signed, spans};
 
 /// How long `/readyz` tries to catch up before it checks a key. A controller that lags must still be
 /// able to say so.
@@ -35,6 +35,8 @@ pub static DIALECTS: &[&dyn Dialect] = &[
     &openai::Completions,
     &openai::Responses,
     &anthropic::Messages,
+    &ollama::Chat,
+    &ollama::Generate,
     &signed::Chat,
 ];
 
@@ -79,6 +81,7 @@ pub fn router(handles: &Handles, parts: &Parts) -> Router {
             ),
         )
         .merge(openai::routes(handles, parts))
+        .merge(ollama::routes(handles))
         .merge(signed::routes(signed));
     for dialect in DIALECTS.iter().copied() {
         router = router.route(dialect.route(), post(Endpoint::of(dialect)));
@@ -117,6 +120,10 @@ pub fn label(path: &str) -> Label {
         let dialect = signed::NAME;
         return Label { dialect, route };
     }
+    if let Some(route) = ollama::route(path) {
+        let dialect = ollama::NAME;
+        return Label { dialect, route };
+    }
     let (dialect, route) = match path {
         anthropic::count::ROUTE => (anthropic::NAME, anthropic::count::ROUTE),
         path if path.starts_with("/v1/models/") => (openai::NAME, "/v1/models/{id}"),
@@ -147,10 +154,7 @@ pub fn refuse(label: Label, error: &Error) -> Response<Body> {
 /// Answers paths and methods that have no route.
 pub fn complete(router: Router) -> Router {
     let shorten = |uri: &Uri| uri.path().chars().take(200).collect();
-    let refuse = |uri: &Uri, error: &Error| match signed::route(uri.path()) {
-        Some(_) => signed::Chat.error(error, false),
-        None => write_error(error),
-    };
+    let refuse = |uri: &Uri, error: &Error| refuse(label(uri.path()), error);
     router
         .fallback(move |method: Method, uri: Uri| async move {
             refuse(
@@ -247,6 +251,7 @@ pub fn documented() -> Vec<openapi::Route> {
     let mut routes = openapi::operating(write_error);
     routes.extend(openai::documented());
     routes.extend(anthropic::documented());
+    routes.extend(ollama::documented());
     routes.extend(signed::documented());
     routes
 }

@@ -258,7 +258,8 @@ fn embeddings(json: &[u8]) -> Result<Asked, Error> {
         prompting: Default::default(),
         shares: Default::default(),
         texts: texts.into_iter().map(Prompt::Text).collect(),
-        field: |at| format!("input[{at}]"),
+        queries: 0,
+        field: Box::new(|at| format!("input[{at}]")),
         cut: fields
             .truncate_prompt_tokens
             .map(|most| Cut::read(most.into()))

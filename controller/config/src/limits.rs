@@ -45,7 +45,8 @@ pub struct Limits {
     /// Lowest transfer rate of a body, in bytes per second, after the first five seconds; a slower
     /// one gets status 408. Default 16384.
     pub body_bytes_per_s: u64,
-    /// Concurrent requests on one HTTP/2 connection. Default 128.
+    /// Concurrent requests on one HTTP/2 connection. Some clients never open a second one. Default 1280, as
+    /// many as a key may have running and waiting.
     pub http2_streams: u32,
     /// Milliseconds for which an idle connection is kept; it is closed before twice this time. This
     /// must be longer than clients and proxies keep theirs, or else they may send a request into a
@@ -107,7 +108,7 @@ impl Default for Limits {
             upload_bytes: 64 << 20,
             body_ms: 30_000,
             body_bytes_per_s: 16 << 10,
-            http2_streams: 128,
+            http2_streams: 1280,
             idle_ms: 90_000,
             write_stall_ms: 60_000,
             stream_silence_ms: 15_000,

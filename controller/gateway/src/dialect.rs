@@ -16,6 +16,7 @@ use izar_inference::output::{Answer, Events, Head, Progress};
 use izar_state::access::policy::Operation;
 
 use crate::headers;
+use crate::response::EVENT_STREAM;
 use crate::signature::Signature;
 
 /// A way to write requests and answers.
@@ -34,7 +35,7 @@ pub trait Dialect: Sync {
 
     /// Finds the API key or the signature in the headers of a request.
     fn proof<'a>(&self, headers: &'a HeaderMap) -> Result<Proof<'a>, Error> {
-        headers::bearer(headers).map(Proof::Bearer)
+        headers::key(headers).map(Proof::Bearer)
     }
 
     /// The variant of this dialect that a client needs, if it cannot read the usual one.
@@ -52,6 +53,17 @@ pub trait Dialect: Sync {
     /// [`Options::background`] needs this.
     fn unanswered(&self, _head: &Head, _progress: &Progress) -> Vec<u8> {
         Vec::new()
+    }
+
+    /// Answers a request without a prompt, which only asks whether the model is there. Only a dialect that
+    /// reads such requests needs this.
+    fn unprompted(&self, _request: &Request) -> Vec<u8> {
+        Vec::new()
+    }
+
+    /// The media type of its streams.
+    fn stream_type(&self) -> &'static str {
+        EVENT_STREAM
     }
 
     /// Writes the events of one streamed answer.

@@ -68,7 +68,7 @@ impl Front {
         let (mut parts, body) = request.into_parts();
         parts.extensions.insert(ctx);
         let version = parts.version;
-        let (body, leftover) = lend(body, &parts.headers);
+        let (body, leftover) = lend(body, &parts);
         let answering = self
             .router
             .clone()
@@ -81,7 +81,7 @@ impl Front {
             response = Box::pin(crate::misplaced::redact(response)).await;
         }
         if let Err(rest) = leftover.read().await {
-            // The client may still be sending. Reading on for a moment gives it time to read the
+            // The client may still be sending. Reading on gives it time to read the
             // response.
             if let Some(rest) = rest {
                 self.tasks

@@ -31,6 +31,19 @@ pub const QUOTAS: [[HeaderName; 3]; 2] = [
 /// The longest key that is hashed. Ours have about 50 bytes.
 const KEY_BYTES: usize = 512;
 
+/// Where Anthropic's clients send their key, unless they were given a bearer token.
+pub const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
+
+/// The key in `Authorization: Bearer`, or else in `x-api-key`.
+pub fn key(headers: &HeaderMap) -> Result<&str, Error> {
+    match (bearer(headers), headers.get(API_KEY)) {
+        (Err(Error::NoKey), Some(key)) if key.len() <= KEY_BYTES => {
+            key.to_str().map_err(|_| Error::WrongKey)
+        }
+        (bearer, _) => bearer,
+    }
+}
+
 /// The key or token in `Authorization: Bearer`.
 pub fn bearer(headers: &HeaderMap) -> Result<&str, Error> {
     let value = headers.get(header::AUTHORIZATION).ok_or(Error::NoKey)?;

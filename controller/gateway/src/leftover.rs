@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use axum::http::{HeaderMap, header};
+use axum::http::{Version, header, request};
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
@@ -18,36 +18,38 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 const SMALL_BYTES: u64 = 64 << 10;
 /// How long reading it may take. Usually it has already arrived.
 const SMALL_TIME: Duration = Duration::from_millis(250);
-/// For how long, and how many bytes, a client may continue to send before its connection is closed.
-/// If it were closed at once, the kernel would reset it, and many clients would lose the response.
-const LINGER: Duration = Duration::from_secs(2);
-const LINGER_BYTES: u64 = 16 << 20;
+/// For how long, and how many bytes, a client may continue to send before its connection is closed, and how
+/// long it may pause. Java's client reads no response before it has sent its whole body, and others lose it if
+/// the kernel resets the connection.
+const LINGER: Duration = Duration::from_secs(60);
+const LINGER_BYTES: u64 = 1 << 30;
+const LINGER_PAUSE: Duration = Duration::from_secs(2);
 
 /// A body that returns to its [`Leftover`] if it is dropped before its end.
 pub struct Lent<B: HttpBody> {
     body: Option<B>,
+    /// The client waits for `100 Continue`, which the first read sends.
+    waits: bool,
     home: Home<B>,
 }
 
-type Home<B> = Arc<Mutex<Option<B>>>;
+/// The body, and whether its client still waits.
+type Home<B> = Arc<Mutex<Option<(B, bool)>>>;
 
 /// Receives the unread part of a lent body.
 pub struct Leftover<B> {
     home: Home<B>,
-    /// The client waits for `100 Continue` before it sends its body.
-    waits: bool,
 }
 
 /// Splits a body into one for the handler and the handle that receives what the handler leaves.
-pub fn lend<B: HttpBody>(body: B, headers: &HeaderMap) -> (Lent<B>, Leftover<B>) {
+pub fn lend<B: HttpBody>(body: B, head: &request::Parts) -> (Lent<B>, Leftover<B>) {
     let home = Home::default();
-    let leftover = Leftover {
-        home: home.clone(),
-        waits: headers.contains_key(header::EXPECT),
-    };
+    let leftover = Leftover { home: home.clone() };
     (
         Lent {
             body: Some(body),
+            // Over HTTP/2, the listener has sent it already.
+            waits: head.version < Version::HTTP_2 && head.headers.contains_key(header::EXPECT),
             home,
         },
         leftover,
@@ -62,6 +64,7 @@ impl<B: HttpBody + Unpin> HttpBody for Lent<B> {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
+        self.waits = false;
         let Some(body) = &mut self.body else {
             return Poll::Ready(None);
         };
@@ -87,7 +90,7 @@ impl<B: HttpBody> Drop for Lent<B> {
             *self
                 .home
                 .lock()
-                .expect("no code panics while it holds this lock") = Some(body);
+                .expect("no code panics while it holds this lock") = Some((body, self.waits));
         }
     }
 }
@@ -101,8 +104,10 @@ impl<B: HttpBody<Data = Bytes> + Unpin> Leftover<B> {
             .lock()
             .expect("no code panics while it holds this lock")
             .take();
-        let Some(mut body) = left else { return Ok(()) };
-        if self.waits {
+        let Some((mut body, waits)) = left else {
+            return Ok(());
+        };
+        if waits {
             return Err(None);
         }
         if body.size_hint().lower() > SMALL_BYTES {
@@ -115,19 +120,22 @@ impl<B: HttpBody<Data = Bytes> + Unpin> Leftover<B> {
     }
 }
 
-/// Reads and discards what a client still sends, for a short time.
+/// Reads and discards what a client still sends, for a limited time.
 pub async fn linger<B: HttpBody<Data = Bytes> + Unpin>(mut body: B) {
     let _ = tokio::time::timeout(LINGER, skip(&mut body, LINGER_BYTES)).await;
 }
 
-/// Reads a body and discards it. Returns false if it is longer than `limit` bytes.
+/// Reads a body and discards it. Returns false if it is longer than `limit` bytes, or stalls.
 async fn skip<B: HttpBody<Data = Bytes> + Unpin>(body: &mut B, limit: u64) -> bool {
     let mut bytes = 0;
-    while let Some(Ok(frame)) = body.frame().await {
+    loop {
+        let Ok(next) = tokio::time::timeout(LINGER_PAUSE, body.frame()).await else {
+            return false;
+        };
+        let Some(Ok(frame)) = next else { return true };
         bytes += frame.data_ref().map_or(0, Bytes::len) as u64;
         if bytes > limit {
             return false;
         }
     }
-    true
 }

@@ -33,7 +33,7 @@ use tokio::time::Instant;
 use crate::capsule::{self, Content};
 use crate::dialect::{Dialect, Proof};
 use crate::front::{REQUEST_ID, Streamed, client_address, context};
-use crate::response::{EventBody, event_stream, json};
+use crate::response::{self, EventBody, json};
 use crate::visit::Visit;
 use crate::{Gateway, headers, idempotency};
 pub use endpoint::{Endpoint, Taken};
@@ -57,6 +57,8 @@ const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 /// How often a request with an Idempotency-Key is attempted. An attempt fails if another request
 /// with the same key was recorded first, or has just ended.
 const ROUNDS: usize = 3;
+/// How often a request is admitted while others take the quota that it has counted on. Each halves the rest.
+const QUOTA_ROUNDS: usize = 8;
 
 /// Why a stream cannot be resumed by its id alone.
 const NOT_KEPT: &str = "no agent has the request any more (agents keep it for 30 s after the end of the answer, or after the loss of the controller), or another API key sent it";
@@ -117,6 +119,12 @@ async fn receive(
         caller,
         body,
     };
+    if request.prompts.is_empty() {
+        received.caller = Box::pin(gateway.keys.confirm(&received.caller)).await?;
+        gateway.quotas.count_request(&mut received.caller).await?;
+        gateway.models.find(&received.caller, &request.model)?;
+        return Ok(json(dialect.unprompted(&request)));
+    }
     if request.options.background {
         if headers.contains_key(LAST_EVENT_ID) {
             return Err(Error::invalid(
@@ -138,19 +146,72 @@ async fn receive(
         headers::write_omitted(&omitted, response.headers_mut());
         return Ok(response);
     }
-    let claim = match last_event(headers)? {
-        Some(cursor) => {
-            gateway.quotas.count_request(&mut received.caller).await?;
-            Claim::Resume(cursor)
+    if let Some(cursor) = last_event(headers)? {
+        gateway.quotas.count_request(&mut received.caller).await?;
+        return respond(
+            gateway,
+            received,
+            request,
+            Claim::Resume(cursor),
+            Some(permit),
+        )
+        .await;
+    }
+    let once = once(gateway, headers, &received)?;
+    match request.options.max_tokens.is_none() && received.caller.has_quota() {
+        true => Box::pin(begin_within_quota(gateway, received, request, once, permit)).await,
+        false => begin(gateway, received, request, once, Some(permit)).await,
+    }
+}
+
+async fn begin(
+    gateway: &Gateway,
+    received: Received,
+    request: Request,
+    once: Option<Once>,
+    permit: Option<Permit<KeyId>>,
+) -> Result<Response<Body>, Error> {
+    match once {
+        Some(once) => Box::pin(respond_once(gateway, received, request, once, permit)).await,
+        None => {
+            respond(
+                gateway,
+                received,
+                request,
+                Claim::Begin { once: None },
+                permit,
+            )
+            .await
         }
-        None => match once(gateway, headers, &received)? {
-            Some(once) => {
-                return Box::pin(respond_once(gateway, received, request, once, permit)).await;
+    }
+}
+
+/// Begins a request whose limit depends on what its quota has left. If another request has reserved a part of
+/// that first, this one is admitted again, and gets a lower limit.
+async fn begin_within_quota(
+    gateway: &Gateway,
+    mut received: Received,
+    mut request: Request,
+    once: Option<Once>,
+    permit: Permit<KeyId>,
+) -> Result<Response<Body>, Error> {
+    let (mut permit, mut rounds) = (Some(permit), 1..QUOTA_ROUNDS);
+    loop {
+        let left = gateway.quotas.tokens_left(&received.caller);
+        let is_single = request.prompts.len() == 1;
+        match begin(gateway, received.clone(), request, once, permit.take()).await {
+            Err(Error::RateLimited { .. } | Error::QuotaSpent { .. })
+                if is_single
+                    && gateway.quotas.tokens_left(&received.caller) < left
+                    && rounds.next().is_some() =>
+            {
+                // A worker may have begun the refused turn.
+                received.ctx.turn = TurnId::random(wall_ms());
+                request = parse(received.dialect, &received.body)?;
             }
-            None => Claim::Begin { once: None },
-        },
-    };
-    respond(gateway, received, request, claim, Some(permit)).await
+            answered => return answered,
+        }
+    }
 }
 
 /// Waits until another request of a key may be read and prepared. The limit is the same as for
@@ -198,9 +259,9 @@ async fn respond_once(
     mut received: Received,
     request: Request,
     once: Once,
-    permit: Permit<KeyId>,
+    permit: Option<Permit<KeyId>>,
 ) -> Result<Response<Body>, Error> {
-    let (mut round, mut request, mut permit) = (1, request, Some(permit));
+    let (mut round, mut request, mut permit) = (1, request, permit);
     loop {
         let claim = match gateway.turns.named(&once) {
             None => Claim::Begin { once: Some(once) },
@@ -309,7 +370,7 @@ async fn respond(
     let mut response = if admitted.delivery.stream {
         let events = dialect.events(&head);
         let body = gateway.inference.stream(admitted, events).await?;
-        let mut response = event_stream(Body::new(EventBody(body)));
+        let mut response = response::stream(dialect.stream_type(), Body::new(EventBody(body)));
         response.extensions_mut().insert(Streamed);
         response
     } else {

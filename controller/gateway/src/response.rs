@@ -39,14 +39,17 @@ pub fn status_code(status: u16) -> StatusCode {
 /// `no` tells a proxy not to buffer the answer.
 const ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
+pub const EVENT_STREAM: &str = "text/event-stream; charset=utf-8";
+
 /// A response of server-sent events.
 pub fn event_stream(body: Body) -> Response<Body> {
-    let mut response = Response::new(body);
+    stream(EVENT_STREAM, body)
+}
+
+/// A response that is sent piece by piece.
+pub fn stream(kind: &'static str, body: Body) -> Response<Body> {
+    let mut response = typed(kind, body);
     let headers = response.headers_mut();
-    headers.insert(
-        header::CONTENT_TYPE,
-        HeaderValue::from_static("text/event-stream; charset=utf-8"),
-    );
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     // Otherwise, nginx would buffer events until it has a full page.
     headers.insert(ACCEL_BUFFERING, HeaderValue::from_static("no"));

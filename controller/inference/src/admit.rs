@@ -7,18 +7,22 @@
 
 mod adapt;
 mod admitted;
+mod allowance;
+pub mod files;
 mod grammars;
 pub mod history;
 pub mod images;
 mod references;
 mod screen;
 mod tokenize;
+mod trim;
 mod words;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use izar_common::chat::{Grammar, Sampling, Task, Token};
-use izar_common::id::{Hash, NumericsId, TurnId};
+use izar_common::id::{Hash, ItemId, NumericsId, TurnId};
 use izar_common::seal::Pepper;
 use izar_state::turns::{Once, Outcome, Turn};
 
@@ -27,8 +31,8 @@ use crate::cursor::{self, Cursor, Seal};
 use crate::error::Error;
 use crate::evidence::Asked;
 use crate::generation::Echo;
-use crate::input::{Options, Prompt, Reasoning, Request};
-use crate::memory;
+use crate::input::{Options, Overflow, Prompt, Reasoning, Request};
+use crate::memory::{self, Charge};
 use crate::models::{self, Served, Wanted};
 use crate::request_context::RequestContext;
 use crate::reuse::{self, Identity, Reuse};
@@ -108,21 +112,36 @@ impl Inference {
         if !query.options.references.is_empty() {
             Box::pin(references::resolve(self, &mut query, &mut memory)).await?;
         }
+        let uploads = self
+            .read_files(
+                &served,
+                &query.caller,
+                &mut query.prompt,
+                &mut query.options,
+                &mut memory,
+            )
+            .await?;
         let screening = screen::screen(self, &served, &mut query).await?;
         let images = images::Reader {
             inference: self,
             served: &served,
             caller: &query.caller,
+            pixels: query.options.pixels,
         };
         let seen = images
             .read(&mut query.prompt, &mut query.options, &mut memory)
             .await?;
         let pending = history::recall(self, &served, &mut query, &mut memory).await?;
+        variables::imply(&query.model, &mut query.options);
+        fit_to_model(&served, &mut query.prompt, &mut query.options)?;
+        if query.options.overflow == Overflow::TrimAll {
+            Box::pin(trim::trim(self, &served, &mut query, &memory)).await?;
+        }
 
         let Query {
             ctx,
             caller,
-            mut prompt,
+            prompt,
             prompt_field,
             mut options,
             claim,
@@ -143,7 +162,6 @@ impl Inference {
             _ => None,
         };
         memory.grow(written.as_ref().map_or(0, String::len))?;
-        fit_to_model(&served, &mut prompt, &mut options)?;
         // Models that never learned to call tools repeat a call until their limit ends it.
         options.parallel_calls &= served.text.learned_tools();
         let images = match &prompt {
@@ -165,6 +183,12 @@ impl Inference {
 
         let max_tokens = max_tokens(served.context, prompt.len(), options.max_tokens)?;
         let max_tokens = max_tokens.min(served.max_answer_tokens.unwrap_or(u32::MAX));
+        let wanted = allowance::Wanted {
+            prompt: prompt.len(),
+            max_tokens,
+            options: &options,
+        };
+        let allowed = allowance::limit(self, &caller, &claim, wanted).await;
         memory.grow(answer_bytes(prompt.len(), max_tokens, &options))?;
 
         let biased = options.logit_bias.last().map(|(token, _)| *token);
@@ -198,6 +222,8 @@ impl Inference {
         let is_stopped = screening.as_ref().and_then(Screening::stop).is_some();
         let uses_cache = ctx.may_reuse
             && !is_stopped
+            && allowed.is_none()
+            && !options.shows_special
             && reuse::applies(caller.project.cache, &options, &sampling);
         let reuse = uses_cache.then(|| {
             let identity = Identity {
@@ -237,7 +263,12 @@ impl Inference {
             filter,
         };
         let cursor = position(&self.pepper, &sealed, options.stream, &claim)?;
-        check_repeated(&claim, &served, filter, prompt.len(), max_tokens)?;
+        // After the seal, so that the other site can resume the stream without knowing this limit.
+        if let Some(allowed) = allowed {
+            sampling.max_tokens = allowed;
+            options.omitted.add("max_tokens", "quota");
+        }
+        check_repeated(&claim, &served, filter, prompt.len(), sampling.max_tokens)?;
 
         let echo = options.echo.then(|| Echo {
             tokens: prompt.clone(),
@@ -253,6 +284,7 @@ impl Inference {
         let delivery = Delivery {
             stream: options.stream,
             cursor,
+            special: words::special(&served.text, &options),
             stops: options.stops,
             continues,
             echo,
@@ -265,7 +297,7 @@ impl Inference {
         };
         let record = Record {
             asked,
-            sources: seen.uploads,
+            sources: &uploads | &seen.uploads,
             image_digests: seen.digests,
             cache_seed,
             pending,
@@ -284,39 +316,76 @@ impl Inference {
 
     /// Counts the tokens of a request's prompt, which may be longer than the context.
     pub async fn count(&self, caller: &Caller, request: Request) -> Result<usize, Error> {
+        let field = request.prompt_field;
+        let (mut served, prompt, memory) = self.preview(caller, request).await?;
+        served.context = u32::MAX;
+        let (prompt, longest) = (Arc::new(prompt), served.context as usize);
+        let tokens = tokenize(
+            self,
+            &served,
+            &prompt,
+            field,
+            longest,
+            &caller.key.id,
+            &memory,
+        )
+        .await?;
+        Ok(tokens.len())
+    }
+
+    /// Builds a request's prompt as `admit` does, but without the word list and stored turns. The charge is
+    /// for its files and images.
+    pub async fn preview(
+        &self,
+        caller: &Caller,
+        request: Request,
+    ) -> Result<(Served, Prompt, Charge), Error> {
         let Request {
             model,
             mut prompts,
-            prompt_field,
             mut options,
+            ..
         } = request;
-        let mut served = self.models.find(caller, &model)?;
-        served.context = u32::MAX;
+        let served = self.models.find(caller, &model)?;
         let mut prompt = prompts.remove(0);
-        let key = &caller.key.id;
-        let mut memory = self.budget.open(&caller.tenant, key);
+        let mut memory = self.budget.open(&caller.tenant, &caller.key.id);
+        self.read_files(&served, caller, &mut prompt, &mut options, &mut memory)
+            .await?;
         let images = images::Reader {
             inference: self,
             served: &served,
             caller,
+            pixels: options.pixels,
         };
         images.read(&mut prompt, &mut options, &mut memory).await?;
+        variables::imply(&model, &mut options);
         fit_to_model(&served, &mut prompt, &mut options)?;
-        // Models that never learned to call tools repeat a call until their limit ends it.
-        options.parallel_calls &= served.text.learned_tools();
-        let prompt = Arc::new(prompt);
-        let longest = served.context as usize;
-        let tokens = tokenize(self, &served, &prompt, prompt_field, longest, key, &memory).await?;
-        Ok(tokens.len())
+        Ok((served, prompt, memory))
+    }
+
+    async fn read_files(
+        &self,
+        served: &Served,
+        caller: &Caller,
+        prompt: &mut Prompt,
+        options: &mut Options,
+        memory: &mut Charge,
+    ) -> Result<BTreeSet<ItemId>, Error> {
+        let Prompt::Chat(chat) = prompt else {
+            return Ok(BTreeSet::new());
+        };
+        let files = files::Reader {
+            inference: self,
+            caller,
+            separator: served.text.part_separator(),
+            reads_images: served.text.vision().is_some(),
+        };
+        files.read(&mut chat.messages, options, memory).await
     }
 }
 
 /// Gives a prompt the form that its model needs, and sets the variables of the chat template.
-pub fn fit_to_model(
-    served: &Served,
-    prompt: &mut Prompt,
-    options: &mut Options,
-) -> Result<(), Error> {
+fn fit_to_model(served: &Served, prompt: &mut Prompt, options: &mut Options) -> Result<(), Error> {
     let Prompt::Chat(chat) = prompt else {
         return adapt::infill(&served.text, prompt, options);
     };
@@ -324,6 +393,7 @@ pub fn fit_to_model(
     if !served.exact_prompt {
         adapt::chat(&served.text, chat, options);
     }
+    adapt::alternate(&served.text, chat);
     let knows = |name: &str| served.text.knows_variable(name);
     let thinks = served.text.thinks();
     for hint in std::mem::take(&mut options.hints) {

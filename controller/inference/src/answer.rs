@@ -9,7 +9,7 @@ pub mod client;
 mod jobs;
 mod outcome;
 mod pump;
-mod record;
+pub(crate) mod record;
 mod repeat;
 mod turn;
 mod wait;

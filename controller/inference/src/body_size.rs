@@ -8,23 +8,33 @@ pub fn is_within(json: &[u8], limit: usize) -> bool {
     json.len() <= limit || text_bytes(json) <= limit
 }
 
-/// The size of JSON without its images: data URLs in base64, and strings that are named `data`.
+/// The size of JSON without its images and files: data URLs in base64, strings that are named `data` or
+/// `file_data`, and those in a list named `images`.
 fn text_bytes(json: &[u8]) -> usize {
-    let image_bytes = || {
-        let (mut bytes, mut before) = (0, ["", ""]);
+    let file_bytes = || {
+        let (mut bytes, mut before, mut were_listed) = (0, ["", ""], [false; 2]);
         for piece in str::from_utf8(json).unwrap_or_default().split('"') {
             let head = piece
                 .strip_prefix("data:")
                 .and_then(|url| url.split_once(','));
             let is_url = head.is_some_and(|(head, _)| head.to_ascii_lowercase().contains("base64"));
-            if is_url || (before[0] == "data" && before[1].trim() == ":") {
+            let follows = |signs: &str| {
+                before[1]
+                    .chars()
+                    .filter(|c| !c.is_whitespace())
+                    .eq(signs.chars())
+            };
+            let is_named = matches!(before[0], "data" | "file_data") && follows(":");
+            let is_listed =
+                before[0] == "images" && follows(":[") || were_listed[0] && follows(",");
+            if is_url || is_named || is_listed {
                 bytes += piece.len();
             }
-            before = [before[1], piece];
+            (before, were_listed) = ([before[1], piece], [were_listed[1], is_listed]);
         }
         bytes
     };
-    json.len() - at_length(json.len(), image_bytes)
+    json.len() - at_length(json.len(), file_bytes)
 }
 
 #[cfg(test)]
@@ -37,6 +47,9 @@ mod tests {
         for (json, is_image) in [
             (r#"{"url":"data:image/png;base64,@"}"#, true),
             (r#"{"data" : "@", "a": "\""}"#, true),
+            (r#"{"file_data":"@"}"#, true),
+            (r#"{"images": ["@", "@"]}"#, true),
+            (r#"{"images": ["a"], "b": "@"}"#, false),
             (r#"{"content": "@"}"#, false),
             (r#"{"data": ["@"]}"#, false),
             (r#"["data", "@"]"#, false),

@@ -2,6 +2,7 @@
 //!
 //! Each text is bound to its tenant and its turn, so it cannot be opened anywhere else.
 
+pub mod entries;
 mod images;
 
 use std::sync::Arc;
@@ -33,6 +34,8 @@ pub struct Pending {
     pub messages: Vec<Message>,
     /// Set if the client can fetch the answer again.
     pub head: Option<Head>,
+    /// Whether it is added to a conversation (`entries`).
+    pub is_entry: bool,
 }
 
 /// The pieces of an answer, without log-probabilities.
@@ -48,6 +51,9 @@ pub struct Stored {
     pub receipt: Option<(Head, Ending, Usage)>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     images: Vec<images::Kept>,
+    /// Set if it belongs to a conversation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub entry: Option<entries::Entry>,
 }
 
 /// An earlier turn: what the client said, followed by the answer.
@@ -77,6 +83,7 @@ impl Pending {
             answer,
             receipt: self.head.map(|head| (head, ending.clone(), usage)),
             images: Vec::new(),
+            entry: self.is_entry.then(entries::Entry::default),
         }
     }
 }
@@ -100,6 +107,10 @@ impl Pieces {
 impl Stored {
     fn into_past(mut self, turn: TurnId) -> Past {
         self.attach_images();
+        if self.entry.is_some() && self.receipt.is_none() {
+            let messages = self.messages;
+            return Past { turn, messages };
+        }
         let Choice {
             text,
             reasoning,
@@ -165,6 +176,16 @@ impl Contexts {
         exchanges: &[Exchange],
         memory: &mut Charge,
     ) -> Result<Vec<Past>, Error> {
+        let stored = self.open(exchanges, memory).await?;
+        let past = |(stored, exchange): (Stored, &Exchange)| stored.into_past(exchange.turn);
+        Ok(stored.into_iter().zip(exchanges).map(past).collect())
+    }
+
+    async fn open(
+        &self,
+        exchanges: &[Exchange],
+        memory: &mut Charge,
+    ) -> Result<Vec<Stored>, Error> {
         let Some(Exchange {
             tenant,
             project,
@@ -181,10 +202,9 @@ impl Contexts {
                 .map(|exchange| exchange.bytes as usize)
                 .sum(),
         )?;
-        let turns = || exchanges.iter().map(|exchange| exchange.turn);
-        let stored: Vec<Stored> = self
-            .texts
-            .open(tenant, turns().map(TextId::exchange).collect())
+        let turns = exchanges.iter().map(|exchange| exchange.turn);
+        self.texts
+            .open(tenant, turns.map(TextId::exchange).collect())
             .await
             .map_err(|error| {
                 let has_turn =
@@ -199,11 +219,7 @@ impl Contexts {
                 } else {
                     Error::UnknownContext
                 }
-            })?;
-        Ok(turns()
-            .zip(stored)
-            .map(|(turn, stored)| stored.into_past(turn))
-            .collect())
+            })
     }
 
     /// Erases a turn of the caller's project, and all that follow from it.

@@ -6,10 +6,12 @@ use std::time::Duration;
 use izar_common::id::{Hash, TenantId};
 use izar_common::image::Image;
 use izar_documents::reader;
+use izar_text::Processor;
 use moka::policy::EvictionPolicy;
 
 use crate::Inference;
 use crate::error::Error;
+use crate::input::Pixels;
 use crate::memory::Charge;
 use crate::models::Served;
 
@@ -32,6 +34,7 @@ struct Name {
     epoch: String,
     revision: Hash,
     digest: Hash,
+    pixels: Pixels,
 }
 
 impl Cache {
@@ -53,7 +56,7 @@ impl Cache {
 /// it has to be decoded. A bad file is an error about `field`.
 pub async fn image<F: AsRef<[u8]>>(
     inference: &Inference,
-    served: &Served,
+    (served, pixels): (&Served, Pixels),
     tenant: &TenantId,
     (field, digest): (&str, Hash),
     file: impl Future<Output = Result<F, Error>>,
@@ -64,6 +67,7 @@ pub async fn image<F: AsRef<[u8]>>(
         epoch: epoch(inference, tenant),
         revision: served.revision,
         digest,
+        pixels,
     };
     let cache = &inference.decoded.0;
     let mut known = cache.get(&name);
@@ -76,7 +80,14 @@ pub async fn image<F: AsRef<[u8]>>(
     let image = match known {
         Some(image) => image,
         None => {
-            let image = decode(served, field, file.await?.as_ref(), memory.another()).await?;
+            let image = decode(
+                served,
+                pixels,
+                field,
+                file.await?.as_ref(),
+                memory.another(),
+            )
+            .await?;
             cache.insert(name, image.clone());
             image
         }
@@ -101,6 +112,7 @@ pub async fn sweep(inference: &Inference) {
 
 async fn decode(
     served: &Served,
+    pixels: Pixels,
     field: &str,
     file: &[u8],
     mut memory: Charge,
@@ -111,10 +123,31 @@ async fn decode(
     izar_documents::image::check_start(file).map_err(|error| wrong(error.to_string()))?;
 
     let reserve = |bytes| memory.grow(bytes).map_err(Error::from);
-    match reader::image(file, processor, reserve).await {
+    match reader::image(file, &scaled(processor, pixels)?, reserve).await {
         Err(Error::Invalid { message, .. }) => Err(wrong(message)),
         decoded => decoded,
     }
+}
+
+/// Applies a client's bounds, within the model's own greatest size.
+fn scaled(processor: &Processor, pixels: Pixels) -> Result<Processor, Error> {
+    let mut processor = processor.clone();
+    match &mut processor {
+        _ if pixels == Pixels::default() => {}
+        Processor::Qwen(qwen) => {
+            let own_most = qwen.max_pixels;
+            qwen.max_pixels = pixels.most.unwrap_or(own_most).min(own_most);
+            // Sides are rounded up from the least size.
+            let least = pixels.least.map(|least| least.min(own_most / 2));
+            qwen.min_pixels = least.unwrap_or(qwen.min_pixels).min(qwen.max_pixels);
+        }
+        _ => {
+            let detail =
+                "this model scales its images by a rule of its own, not to a number of pixels";
+            return Err(Error::unsupported("mm_processor_kwargs", detail));
+        }
+    }
+    Ok(processor)
 }
 
 fn epoch(inference: &Inference, tenant: &TenantId) -> String {

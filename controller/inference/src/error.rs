@@ -54,7 +54,7 @@ pub enum Error {
     )]
     StorageFull { mib: u32 },
     #[error(
-        "the conversation is unknown, expired or deleted; to start a new one, leave out `context_id` or `previous_response_id`"
+        "the conversation is unknown, expired or deleted; to start a new one, leave out `context_id`, `conversation` or `previous_response_id`"
     )]
     UnknownContext,
     #[error("this project has no object `{id}`; it may have been deleted")]
@@ -119,8 +119,8 @@ pub enum Error {
         least: usize,
     },
     #[error(
-        "`{field}` has more than {context} tokens, the maximum for this model; shorten it, or \
-         send `truncate_prompt_tokens`: -1 to truncate it"
+        "`{field}` has more than {context} tokens, the maximum for this model; shorten it, \
+         send `truncate_prompt_tokens`: -1 to truncate it, or ask an operator to set --truncate-inputs"
     )]
     InputTooLong { field: String, context: u32 },
     #[error("the body arrived too slowly: {bytes} bytes in {after_ms} ms")]

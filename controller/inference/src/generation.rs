@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use izar_common::chat::{Finish, JobEvent, Logprobs, Token, Usage};
 use izar_text::reply::{Kind, Part, Reader};
-use izar_text::{Detokenizer, StopMatcher, Text};
+use izar_text::{Detokenizer, Special, StopMatcher, Text};
 
 pub use guard::Guard;
 pub use prelude::Echo;
@@ -64,6 +64,7 @@ pub enum End {
 #[derive(Debug, Clone)]
 pub struct Settings {
     pub stops: Vec<String>,
+    pub special: Special,
     /// Whether the answer includes the stop string that ends it.
     pub include_stop: bool,
     /// Stop strings do not end an answer that has no more tokens than this.
@@ -133,7 +134,7 @@ impl Generation {
             top: Vec::new(),
             offset: 0,
         });
-        let mut detokenizer = text.decoder();
+        let mut detokenizer = text.decoder().with_special(settings.special.clone());
         if settings.continues {
             detokenizer = detokenizer.after_text();
         }
@@ -317,7 +318,8 @@ impl Generation {
             text, detokenizer, ..
         }) = self.prelude.take()
         {
-            (self.decoded, self.detokenizer) = (text.chars().count(), detokenizer);
+            self.decoded = text.chars().count();
+            self.detokenizer = detokenizer.with_special(self.settings.special.clone());
             self.released = self.decoded;
             shown.push(text, self.pending.drain(..));
         }
@@ -491,6 +493,7 @@ mod tests {
             text,
             Settings {
                 stops,
+                special: Default::default(),
                 include_stop: false,
                 min_tokens: 0,
                 prompt_tokens: 7,
@@ -820,6 +823,7 @@ mod tests {
             text,
             Settings {
                 stops: vec!["h".into()],
+                special: Default::default(),
                 include_stop: false,
                 min_tokens: 0,
                 prompt_tokens: 3,

@@ -19,7 +19,7 @@ use crate::omitted::Omitted;
 pub struct Request {
     /// The model's name as the client wrote it.
     pub model: String,
-    /// One prompt, or several that are answered separately.
+    /// One prompt, or several that are answered separately. None if the client only asks for the model.
     pub prompts: Vec<Prompt>,
     /// The field that held the prompts, for errors.
     pub prompt_field: &'static str,
@@ -58,6 +58,24 @@ pub struct Truncation {
     pub keeps_beginning: bool,
 }
 
+/// What happens to a conversation that does not fit the context.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Overflow {
+    /// The oldest stored turns are left out. The request's own messages must fit.
+    #[default]
+    TrimStored,
+    /// The request's own earlier messages are left out as well.
+    TrimAll,
+    Refuse,
+}
+
+/// How large a client wants its images to be scaled. `None`: as the model's own settings say.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+pub struct Pixels {
+    pub least: Option<u32>,
+    pub most: Option<u32>,
+}
+
 /// How a prompt is to be answered. All ranges are checked. `None` means the default: of the
 /// deployment where it has one, else of `izar_common::chat::Sampling`.
 #[derive(Debug, Clone, PartialEq)]
@@ -75,6 +93,10 @@ pub struct Options {
     pub logprobs: Option<u8>,
     /// `None`: prompts that are too long are refused.
     pub truncation: Option<Truncation>,
+    pub overflow: Overflow,
+    pub pixels: Pixels,
+    /// The answer has the names of special tokens.
+    pub shows_special: bool,
     /// The prompt is repeated before the answer.
     pub echo: bool,
     pub grammar: Option<Grammar>,
@@ -148,6 +170,9 @@ impl Default for Options {
             logit_bias: Vec::new(),
             logprobs: None,
             truncation: None,
+            overflow: Overflow::default(),
+            pixels: Pixels::default(),
+            shows_special: false,
             echo: false,
             grammar: None,
             format_field: None,
@@ -246,6 +271,8 @@ pub enum Store {
         /// Whether the turn itself is stored; `None`: store it if there is spare room.
         keep: Option<bool>,
     },
+    /// A turn that follows all others of the conversation which began with this one (`contexts::entries`).
+    Conversation(TurnId),
 }
 
 /// A variable of a chat template.
@@ -273,8 +300,9 @@ pub enum Reasoning {
     Hidden,
 }
 
-/// The most stop strings of a request. The server looks for all of them after every token.
-const STOPS: usize = 16;
+/// The most stop strings of a request. The server looks for all of them after every token. Editors send
+/// some thirty.
+pub const STOPS: usize = 64;
 
 /// The longest stop string.
 const STOP_BYTES: usize = 1024;

@@ -49,7 +49,8 @@ impl Inference {
             prompting: inputs::Prompting::None,
             shares: Default::default(),
             texts: texts.into_iter().map(Prompt::Text).collect(),
-            field: |_| "query".to_owned(),
+            queries: usize::from(wanted == Wanted::Rankings),
+            field: Box::new(|_| "query".to_owned()),
             cut: Some(Cut::Context),
             dimensions: None,
         };

@@ -38,6 +38,7 @@ pub mod models;
 pub mod omitted;
 pub mod outlet;
 pub mod output;
+pub mod parts;
 pub mod permits;
 pub mod provisional;
 mod queues;

@@ -1,6 +1,7 @@
 //! Looks a model up by its name: the deployment, revision, context length and tokenizer that a
 //! request needs.
 
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -35,6 +36,8 @@ pub struct Served {
     pub max_answer_tokens: Option<u32>,
     /// The operator wants the vendor's prompts unchanged.
     pub exact_prompt: bool,
+    /// The operator wants texts cut that are too long to embed.
+    pub truncates_inputs: bool,
     pub vocabulary: u32,
     pub text: Arc<Text>,
     /// Sampling options for requests that do not set them.
@@ -132,6 +135,7 @@ impl Models {
             context: context(model, deployment),
             max_answer_tokens: options.max_answer_tokens,
             exact_prompt: options.exact_prompt == Some(true),
+            truncates_inputs: options.truncate_inputs == Some(true),
             vocabulary: model.manifest.vocabulary,
             defaults: sampling::over(&deployment.sampling, text.defaults()),
             text,
@@ -248,6 +252,30 @@ pub fn first_embedder(config: &Config, caller: &Caller) -> Result<String, Error>
         )
     };
     first.map(|(name, _)| name.to_string()).ok_or_else(none)
+}
+
+/// The model of a request that names none: the caller's only language model. The echo model counts only alone.
+pub fn only_language_model(config: &Config, caller: &Caller) -> Result<String, Error> {
+    let mut found = BTreeSet::new();
+    for (_, deployment) in listed(config, caller) {
+        let manifest = config
+            .models
+            .get(&deployment.revision)
+            .map(|model| &model.manifest);
+        if let Some(manifest) = manifest.filter(|manifest| manifest.is_language_model()) {
+            found.insert((manifest.files.is_empty(), &deployment.id));
+        }
+    }
+    if found.first().is_some_and(|(is_echo, _)| !is_echo) {
+        found.retain(|(is_echo, _)| !is_echo);
+    }
+    match (found.pop_first(), found.is_empty()) {
+        (Some((_, name)), true) => Ok(name.to_string()),
+        _ => {
+            let message = "`model` is required, unless the key can use exactly one language model";
+            Err(Error::invalid("model", message))
+        }
+    }
 }
 
 /// The error for a model that does not make what a request wants. It names those of the caller's

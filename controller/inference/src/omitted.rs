@@ -45,20 +45,6 @@ impl Omitted {
         }
     }
 
-    /// Omits a content part if its type, in any dialect, is a medium other than text. Returns what
-    /// the model reads in its place.
-    pub fn medium(&mut self, field: &str, part_type: &str) -> Option<String> {
-        let medium = match part_type {
-            "image" | "image_url" | "input_image" => "image",
-            "document" | "file" | "input_file" => "file",
-            "audio_url" | "input_audio" => "audio",
-            "video_url" => "video",
-            _ => return None,
-        };
-        self.add(field, medium);
-        Some(format!("[{medium} omitted: this model reads only text]"))
-    }
-
     /// Each omission as `field=kind`, and `more=N` if not all are named.
     pub fn entries(&self) -> Vec<String> {
         let named = self

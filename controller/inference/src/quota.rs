@@ -56,6 +56,16 @@ impl Quotas {
             .read(|state| accounts.map(|account| state.spent(&account, day)))
     }
 
+    /// The tokens that the caller can still reserve today; `None` without such a quota.
+    pub fn tokens_left(&self, caller: &Caller) -> Option<u64> {
+        let limits = caller.policies().map(|policy| policy.tokens_per_day);
+        limits.iter().flatten().next()?;
+        let spent = self.spent(caller, self.today(caller).0.day);
+        let left =
+            |(limit, spent): (Option<u64>, Spent)| Some(limit?.saturating_sub(spent.tokens()));
+        limits.into_iter().zip(spent).filter_map(left).min()
+    }
+
     /// Counts a request that opens no turn against rate limits, and uses up its nonce. After a signed
     /// request, this controller has applied everything that was acknowledged before it.
     pub async fn count_request(&self, caller: &mut Caller) -> Result<(), Error> {

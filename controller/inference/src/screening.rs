@@ -143,7 +143,7 @@ impl Screening {
         }
     }
 
-    /// Checks and masks one message.
+    /// Checks and masks one message, whose parts are joined.
     pub fn message(&mut self, message: &mut Message) {
         // Most tools return JSON, which many libraries write with escapes.
         let syntax = if message.role == Role::Tool {
@@ -151,7 +151,7 @@ impl Screening {
         } else {
             Syntax::Plain
         };
-        match message.seams.is_empty() && message.attachments.is_empty() {
+        match message.attachments.is_empty() {
             true => self.text(&mut message.content, syntax),
             false => self.parts(message, syntax),
         }
@@ -165,13 +165,11 @@ impl Screening {
         }
     }
 
-    /// Some templates join the parts of a message directly, and others with blank lines. So a seam ends a
-    /// word, and a term may still span it. A line break does both, and masking keeps line breaks. The place
-    /// of an image is treated like a seam.
+    /// An image ends a word, but a term may still span it. A line break does both, and masking keeps line
+    /// breaks.
     fn parts(&mut self, message: &mut Message, syntax: Syntax) {
-        let images = message.attachments.iter_mut().map(|image| &mut image.at);
-        let mut places: Vec<_> = message.seams.iter_mut().chain(images).collect();
-        places.sort_unstable();
+        let images = message.attachments.iter_mut();
+        let mut places: Vec<_> = images.map(|image| &mut image.at).collect();
         let mut bounds = vec![0];
         bounds.extend(places.iter().map(|place| **place));
         bounds.push(message.content.len());
@@ -199,7 +197,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::attached::tests::illustrated;
+    use crate::parts::tests::illustrated;
 
     #[test]
     fn parts_results_and_descriptions_of_tools_are_masked() {
@@ -209,10 +207,8 @@ mod tests {
             findings: Findings::default(),
             syntax: Syntax::Plain,
         };
-        let parted = Message {
-            seams: vec![7, 13],
-            ..Message::new(Role::User, "问\n夜莺askAnn")
-        };
+        let mut parted = illustrated("问\n夜|莺ask|Ann");
+        crate::parts::join(&mut parted, "\n");
         let result = Message::new(Role::Tool, r#"["\u591c\u83ba", "to\nAnn"]"#);
         let definition =
             |text| json!({"name": "ann", "properties": {"description": {"description": text}}});
@@ -223,7 +219,7 @@ mod tests {
         });
 
         screening.chat(&mut chat);
-        assert_eq!(chat.messages[0].parts(), ["问\n*", "*ask", "***"]);
+        assert_eq!(chat.messages[0].content, "问\n*\n*ask\n***");
         assert_eq!(chat.messages[1].content, r#"["**", "to\n***"]"#);
         assert_eq!(chat.messages[2], illustrated("@**@问 ***@"));
         assert_eq!(chat.tools[0].definition, definition("Ask ***."));

@@ -1,12 +1,14 @@
 //! Builds a conversation from single items: texts, thinking, tool calls and their results.
 //!
 //! Anthropic's messages and OpenAI's responses divide an answer of the model into such items. Chat
-//! templates expect one message for each answer, so items that belong to the same speaker are
-//! joined here. Pure.
+//! templates expect one message for each answer, so the items of an answer are joined
+//! here. Pure.
 
 use std::collections::HashSet;
 
 use izar_common::chat::{Message, Role, ToolCall};
+
+use crate::parts;
 
 /// A conversation that is being built.
 #[derive(Debug, Default)]
@@ -31,14 +33,17 @@ impl Transcript {
         }
     }
 
-    /// Adds what somebody says. A line break separates it from what they said just before.
+    /// Adds what somebody says.
     pub fn say(&mut self, role: Role, text: &str) {
         self.add(Message::new(role, text));
     }
 
-    /// Like `say`, for a text with images.
+    /// Like `say`, for a text with parts. Each message of the user stays one, as in a chat.
     pub fn add(&mut self, said: Message) {
-        join(self.speaker(said.role), said);
+        match said.role {
+            Role::User => self.messages.push(said),
+            role => parts::extend(self.speaker(role), said),
+        }
     }
 
     /// Adds what the model thought.
@@ -85,21 +90,6 @@ impl Transcript {
     }
 }
 
-/// Adds a text with its images to a message: on a new line, unless an image separates them.
-pub fn join(all: &mut Message, mut next: Message) {
-    let before = all.attachments.last().map(|image| image.at);
-    let after = next.attachments.first().map(|image| image.at);
-    match before == Some(all.content.len()) || after == Some(0) {
-        true => all.content.push_str(&next.content),
-        false => append(&mut all.content, &next.content),
-    }
-    let start = all.content.len() - next.content.len();
-    for image in &mut next.attachments {
-        image.at += start;
-    }
-    all.attachments.append(&mut next.attachments);
-}
-
 /// Adds a text on a new line.
 pub fn append(all: &mut String, text: &str) {
     if !all.is_empty() && !text.is_empty() {
@@ -111,21 +101,9 @@ pub fn append(all: &mut String, text: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::attached::tests::illustrated;
 
     fn result(text: &str) -> Message {
         Message::new(Role::Tool, text)
-    }
-
-    #[test]
-    fn images_keep_their_places_in_joined_messages() {
-        let mut transcript = Transcript::default();
-        for text in ["a", "@", "b", "c@d", "@e"] {
-            transcript.add(illustrated(text));
-        }
-        let message = transcript.into_messages().remove(0);
-        let places: Vec<_> = message.attachments.iter().map(|image| image.at).collect();
-        assert_eq!((&*message.content, places), ("ab\ncde", vec![1, 4, 5]));
     }
 
     fn call(id: &str) -> ToolCall {
@@ -155,16 +133,17 @@ mod tests {
             .map(|message| (message.role, message.content.as_str()))
             .collect();
         let expected = [
-            (Role::User, "a\nb"),
+            (Role::User, "a"),
+            (Role::User, "b"),
             (Role::Assistant, "c"),
             (Role::Tool, "x"),
             (Role::Tool, "y"),
             (Role::Assistant, "d"),
         ];
         assert_eq!(read, expected);
-        assert_eq!(messages[1].reasoning.as_deref(), Some("hm"));
-        assert_eq!(messages[1].calls, [call("1"), call("2")]);
-        assert_eq!(messages[3].call_id.as_deref(), Some("2"));
+        assert_eq!(messages[2].reasoning.as_deref(), Some("hm"));
+        assert_eq!(messages[2].calls, [call("1"), call("2")]);
+        assert_eq!(messages[4].call_id.as_deref(), Some("2"));
     }
 
     #[test]

@@ -7,11 +7,33 @@
 use serde_json::{Map, Value};
 
 use crate::error::Error;
-use crate::input::Variable;
+use crate::input::{Options, Variable};
 
 /// The names of the switch for thinking.
 const SWITCHES: [&str; 2] = ["enable_thinking", "thinking"];
 const EFFORT: &str = "reasoning_effort";
+
+/// At DeepSeek, two names choose whether one model thinks. They do so here too, unless the request says otherwise.
+pub fn imply(model: &str, options: &mut Options) {
+    let thinks = match model {
+        "deepseek-chat" => false,
+        "deepseek-reasoner" => true,
+        _ => return,
+    };
+    let is_about_thinking = |one: &Variable| one.name == EFFORT || SWITCHES.contains(&&*one.name);
+    if !options
+        .variables
+        .iter()
+        .chain(&options.hints)
+        .any(is_about_thinking)
+    {
+        options.hints.push(Variable {
+            name: SWITCHES[0].to_owned(),
+            value: thinks.into(),
+            field: "model".to_owned(),
+        });
+    }
+}
 
 /// Translates a client's variables into those of a template. `knows`: whether the template uses a
 /// variable. `thinks`: whether the model writes what it thinks, unless it is told otherwise.

@@ -2,15 +2,15 @@
 //! other requests.
 //!
 //! A piece usually ends in the middle of a sentence. The next one therefore begins where its last whole
-//! segment ends. Source: Radford et al. 2022, section 4.5.
+//! segment ends. A piece whose text repeats itself is decoded again, at a higher temperature each time.
+//! Source: Radford et al. 2022, section 4.5.
 
-use std::io::{self, Write};
+mod loops;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flate2::Compression;
-use flate2::write::ZlibEncoder;
 use izar_cluster::agents::Agents;
 use izar_common::chat::{Task, Token};
 use izar_common::tasks::spawn_blocking;
@@ -37,7 +37,10 @@ const FRAME: usize = SAMPLE_RATE / 100;
 /// A rest of less than this many samples (0.1 s) holds no word, but a model would make one up.
 const LEAST_SAMPLES: usize = SAMPLE_RATE / 10;
 
-/// How long a piece after the first is repeated.
+/// By how much the temperature rises for each further attempt at a piece, up to 1.
+const TEMPERATURE_STEP: f32 = 0.2;
+
+/// How long a turn after the first is repeated.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// What all transcriptions share.
@@ -57,6 +60,10 @@ pub struct Recording<'a> {
     /// Words that may occur, such as the names of drugs.
     pub hint: &'a str,
     pub wants_confidence: bool,
+    /// That of the first attempt, from 0 to 1.
+    pub temperature: f32,
+    /// The text is to be English, whatever is spoken.
+    pub translates: bool,
 }
 
 /// A transcription that is under way.
@@ -73,6 +80,19 @@ pub struct Transcription {
     next: usize,
     prompt: Vec<Token>,
     wants_confidence: bool,
+    temperature: f32,
+    /// The token that names the task.
+    task: Token,
+    /// Whether the request's own turn has run.
+    has_begun: bool,
+}
+
+/// One attempt at a piece.
+#[derive(Default)]
+struct Heard {
+    tokens: Vec<Token>,
+    confidence: Option<Confidence>,
+    temperature: f32,
 }
 
 /// A sentence or a part of one. Times are in seconds.
@@ -86,7 +106,10 @@ pub struct Segment {
     /// The frame at which its piece begins. As in OpenAI's implementation, the fields from here on
     /// describe the whole piece.
     pub seek: usize,
+    pub temperature: f32,
     pub compression_ratio: f64,
+    /// The model repeated itself at every temperature, and the repetition was cut. Words may be missing.
+    pub is_looping: bool,
     /// `None` if it is not wanted, or while an agent is too old to report it.
     pub confidence: Option<Confidence>,
 }
@@ -135,7 +158,8 @@ impl Transcription {
                 Wanted::Transcripts,
             ));
         };
-        let prompt = prompt(&served, speech, &recording)?;
+        let task = task(&served, speech, &recording)?;
+        let prompt = prompt(&served, speech, &recording, task)?;
         let mut memory = transcriber.budget.open(&caller.tenant, &caller.key.id);
         let _process = transcriber
             .budget
@@ -156,6 +180,9 @@ impl Transcription {
             next: 0,
             prompt,
             wants_confidence: recording.wants_confidence,
+            temperature: recording.temperature,
+            task,
+            has_begun: false,
         })
     }
 
@@ -183,32 +210,86 @@ impl Transcription {
         if first > 0 && samples < LEAST_SAMPLES {
             return Ok(None);
         }
-        let piece = &self.sound[2 * first..][..2 * samples];
-        let (tokens, confidence) = match first {
-            _ if !self.may_have_speech(piece).await? => (Vec::new(), None),
-            0 => self.hear(piece, self.ctx).await?,
-            _ => internal::persist(PATIENCE, || self.hear(piece, self.ctx.next_turn())).await?,
+        let piece = self.sound[2 * first..][..2 * samples].to_vec();
+        let heard = match self.may_have_speech(&piece).await? {
+            true => self.decode(&piece).await?,
+            false => Heard::default(),
         };
 
         let (zero, end) = (self.speech().zero, self.speech().end);
-        let chosen = tokens
-            .iter()
-            .take_while(|token| (end..zero).contains(token))
-            .count();
-        self.prompt.extend(&tokens[..chosen]);
-        let (parts, heard) = split(&tokens[chosen..], zero, samples);
-        self.next += heard;
-        let compression_ratio = compression_ratio(self.text(&tokens).trim());
-        let segment = |(start, end, tokens): Part<'_>| Segment {
+        let is_chosen = |token: &&Token| (end..zero).contains(token);
+        let (chosen, tokens) = heard
+            .tokens
+            .split_at(heard.tokens.iter().take_while(is_chosen).count());
+        self.prompt.extend(chosen);
+        let (parts, done) = split(tokens, zero, samples);
+        self.next += done;
+
+        let is_looping = loops::is_looping(&self.text(tokens));
+        let mut texts: Vec<_> = parts.iter().map(|(.., tokens)| tokens.to_vec()).collect();
+        if is_looping {
+            loops::cut(&mut texts, |tokens| self.text(tokens));
+        }
+        let compression_ratio = loops::compression_ratio(&self.text(&texts.concat()));
+        let kept = parts
+            .into_iter()
+            .zip(texts)
+            .filter(|(_, tokens)| !tokens.is_empty());
+        let segment = |((start, end, _), tokens): (Part<'_>, Vec<Token>)| Segment {
             start: seconds(first + start),
             end: seconds(first + end),
-            text: self.text(tokens),
-            tokens: tokens.to_vec(),
+            text: self.text(&tokens),
+            tokens,
             seek: first / FRAME,
+            temperature: heard.temperature,
             compression_ratio,
-            confidence,
+            is_looping,
+            confidence: heard.confidence,
         };
-        Ok(Some(parts.into_iter().map(segment).collect()))
+        Ok(Some(kept.map(segment).collect()))
+    }
+
+    /// Returns the first attempt that does not loop. If all do, it returns the very first, which has the least
+    /// chance in it.
+    async fn decode(&mut self, piece: &[u8]) -> Result<Heard, Error> {
+        if self.task != self.speech().transcribe && self.language().is_none() {
+            // A worker that finds the language always transcribes, so it is stopped there.
+            let found = self.attempt(piece, 0.0, Some(2)).await?;
+            let language = found.tokens.first().copied();
+            self.prompt.extend(
+                language
+                    .into_iter()
+                    .flat_map(|language| [language, self.task]),
+            );
+        }
+
+        let first = self.attempt(piece, self.temperature, None).await?;
+        if !loops::is_looping(&self.text(&first.tokens)) {
+            return Ok(first);
+        }
+        let steps = (1..=5_u8).map(|step| f32::from(step) * TEMPERATURE_STEP);
+        for temperature in steps.filter(|temperature| *temperature > first.temperature) {
+            let heard = self.attempt(piece, temperature, None).await?;
+            if !loops::is_looping(&self.text(&heard.tokens)) {
+                return Ok(heard);
+            }
+        }
+        Ok(first)
+    }
+
+    /// Only the first turn may fail at once: after it, the client has paid for a part of the recording.
+    async fn attempt(
+        &mut self,
+        piece: &[u8],
+        temperature: f32,
+        most: Option<u32>,
+    ) -> Result<Heard, Error> {
+        let has_begun = std::mem::replace(&mut self.has_begun, true);
+        let hear = |ctx| self.hear(piece, ctx, temperature, most);
+        match has_begun {
+            false => hear(self.ctx).await,
+            true => internal::persist(PATIENCE, || hear(self.ctx.next_turn())).await,
+        }
     }
 
     /// Models hear words in silence, noise and ringing.
@@ -222,7 +303,9 @@ impl Transcription {
         &self,
         piece: &[u8],
         ctx: RequestContext,
-    ) -> Result<(Vec<Token>, Option<Confidence>), Error> {
+        temperature: f32,
+        most: Option<u32>,
+    ) -> Result<Heard, Error> {
         let mut memory = self.memory.another();
         memory.grow(memory::TURN_BYTES + 2 * piece.len())?;
         let (task, caller) = (Task::Transcribe(piece.to_vec()), self.caller.clone());
@@ -235,8 +318,11 @@ impl Transcription {
             memory,
         );
         admitted.work.prompt = self.prompt.clone();
-        admitted.work.sampling.temperature = 0.0;
-        admitted.work.sampling.max_tokens = self.served.context - self.prompt.len() as u32;
+        admitted.work.sampling.temperature = temperature;
+        // The same recording always gets the same transcript.
+        admitted.work.sampling.seed = temperature.to_bits().into();
+        admitted.work.sampling.max_tokens =
+            most.unwrap_or(self.served.context - self.prompt.len() as u32);
         admitted.work.sampling.logprobs =
             (self.wants_confidence && self.agents_report_confidence()).then_some(1);
         let choice = self
@@ -253,7 +339,11 @@ impl Transcription {
                 no_speech_prob: silence.exp(),
             })
         });
-        Ok((choice.tokens, confidence))
+        Ok(Heard {
+            tokens: choice.tokens,
+            confidence,
+            temperature,
+        })
     }
 
     /// An older agent fails a job that asks for it. One that is not connected may be back before the job
@@ -281,10 +371,28 @@ impl Transcription {
     }
 }
 
+/// The token that tells the model whether to translate.
+fn task(served: &Served, speech: &Speech, recording: &Recording<'_>) -> Result<Token, Error> {
+    if !recording.translates {
+        return Ok(speech.transcribe);
+    }
+    match served.text.encode_part("<|translate|>").as_deref() {
+        Ok([token]) if !speech.languages.is_empty() => Ok(*token),
+        _ => {
+            let message = format!(
+                "the model `{}` knows only English, and cannot translate",
+                served.name()
+            );
+            Err(Error::invalid("model", message))
+        }
+    }
+}
+
 fn prompt(
     served: &Served,
     speech: &Speech,
     recording: &Recording<'_>,
+    task: Token,
 ) -> Result<Vec<Token>, Error> {
     let mut prompt = Vec::new();
     let hint = recording.hint.trim();
@@ -320,7 +428,7 @@ fn prompt(
                 .languages
                 .get(&code)
                 .ok_or_else(|| Error::invalid("language", message))?;
-            prompt.extend([*language, speech.transcribe]);
+            prompt.extend([*language, task]);
         }
     }
     Ok(prompt)
@@ -350,16 +458,6 @@ fn split(tokens: &[Token], zero: Token, samples: usize) -> (Vec<Part<'_>>, usize
             (segments, samples)
         }
     }
-}
-
-/// How many times smaller zlib makes a text. A model that repeats itself gets a high value.
-fn compression_ratio(text: &str) -> f64 {
-    let mut encoder = ZlibEncoder::new(io::sink(), Compression::default());
-    let written = encoder
-        .write_all(text.as_bytes())
-        .and_then(|()| encoder.try_finish());
-    written.expect("a sink takes everything");
-    text.len() as f64 / encoder.total_out() as f64
 }
 
 fn seconds(samples: usize) -> f64 {

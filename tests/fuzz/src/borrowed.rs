@@ -12,6 +12,8 @@ pub mod body_size;
 pub mod cursor;
 #[path = "../../../controller/gateway/src/form/filename.rs"]
 pub mod filename;
+#[path = "../../../controller/api/src/listener/frames.rs"]
+pub mod frames;
 #[path = "../../../controller/api/src/listener/goaway.rs"]
 pub mod goaway;
 #[path = "../../../controller/consensus/src/raft/message.rs"]

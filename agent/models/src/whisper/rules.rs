@@ -5,6 +5,8 @@ use izar_common::chat::Token;
 use izar_kernels::cpu::rows::exp;
 use izar_text::Speech;
 
+use super::Chance;
+
 /// The first segment begins within this many timestamps: one second.
 const FIRST_TIMESTAMPS: usize = 50;
 
@@ -18,8 +20,13 @@ pub fn language(speech: &Speech, logits: &[f32]) -> Token {
     best.expect("the model knows languages")
 }
 
-/// Returns the likeliest token that may follow `written`, and its log-probability among those.
-pub fn draw(speech: &Speech, written: &[Token], logits: &mut [f32]) -> (Token, f32) {
+/// Returns a token that may follow `written`, and its log-probability among those.
+pub fn draw(
+    speech: &Speech,
+    written: &[Token],
+    logits: &mut [f32],
+    chance: Option<Chance<'_>>,
+) -> (Token, f32) {
     let (end, zero, all) = (speech.end as usize, speech.zero as usize, logits.len());
     let mut forbid =
         |from: usize, to: usize| logits[from.min(all)..to.min(all)].fill(f32::NEG_INFINITY);
@@ -64,11 +71,31 @@ pub fn draw(speech: &Speech, written: &[Token], logits: &mut [f32]) -> (Token, f
         text.fill(f32::NEG_INFINITY);
     }
     let best = largest(logits);
-    let token = logits
-        .iter()
-        .position(|logit| *logit == best)
-        .unwrap_or(end);
-    (token as Token, best - log_sum(logits))
+    let token = match chance {
+        Some(chance) => sample(logits, chance.temperature, (chance.uniform)(written.len())),
+        None => logits.iter().position(|logit| *logit == best),
+    };
+    let token = token.unwrap_or(end);
+    (token as Token, logits[token] - log_sum(logits))
+}
+
+/// Draws from the softmax at a temperature above 0, given a uniform number in [0, 1).
+fn sample(logits: &[f32], temperature: f32, uniform: f64) -> Option<usize> {
+    let best = largest(logits);
+    let weights = logits.iter().enumerate().filter_map(|(token, logit)| {
+        let scaled = (logit - best) / temperature;
+        (scaled > -20.0).then(|| (token, f64::from(exp(scaled))))
+    });
+    let mut rest = uniform * weights.clone().map(|(_, weight)| weight).sum::<f64>();
+    let mut drawn = None;
+    for (token, weight) in weights {
+        drawn = Some(token);
+        rest -= weight;
+        if rest < 0.0 {
+            break;
+        }
+    }
+    drawn
 }
 
 /// Greedy decoding can repeat a phrase until the context is full, and lose all that follows. Returns the
@@ -97,6 +124,19 @@ fn largest(logits: &[f32]) -> f32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tokens_are_drawn_by_their_tempered_probabilities() {
+        let logits = [0.0, f32::NEG_INFINITY, 3_f32.ln()];
+        let firsts = |temperature| {
+            let draws =
+                (0..100).map(|at| sample(&logits, temperature, (f64::from(at) + 0.5) / 100.0));
+            let draws: Vec<_> = draws.collect();
+            assert!(!draws.contains(&Some(1)));
+            draws.iter().filter(|token| **token == Some(0)).count()
+        };
+        assert_eq!([firsts(1.0), firsts(0.5), firsts(1e-9)], [25, 10, 0]);
+    }
 
     #[test]
     fn a_long_loop_is_broken_but_a_few_repetitions_are_not() {

@@ -1,5 +1,6 @@
 //! The prompts and answers of DeepSeek-OCR-2, which was trained on single tasks and not on chats.
 
+use izar_vision::Processor;
 use serde_json::Value;
 
 use crate::Bundle;
@@ -19,6 +20,14 @@ const TEMPLATE: &str = "{{ bos_token }}{% for message in messages %}\
 const WRITTEN: [&str; 8] = [
     "<td>", "</td>", "<tr>", "</tr>", "<|ref|>", "<|/ref|>", "<|det|>", "<|/det|>",
 ];
+
+/// Special tokens that the vendor's prompts contain. They choose a task, and end nobody's turn.
+const TASKS: [&str; 3] = ["<|grounding|>", "<|ref|>", "<|/ref|>"];
+
+/// Whether a client may write this special token in a message to the model.
+pub(crate) fn is_task(bundle: &Bundle, token: &str) -> bool {
+    matches!(bundle.vision, Some(Processor::DeepSeekOcr2(_))) && TASKS.contains(&token)
+}
 
 /// Adds what the vendor's checkpoint leaves to its code.
 pub(crate) fn complete(bundle: &mut Bundle) {

@@ -23,6 +23,7 @@ pub struct SetOptions {
     exact_prompt: Option<bool>,
     /// 0 keeps the model loaded.
     idle_after_s: Option<u32>,
+    truncate_inputs: Option<bool>,
 }
 
 /// `PUT /v1/deployments/{name}/options`. The name may be an alias.
@@ -68,6 +69,10 @@ async fn change(
             .idle_after_s
             .or(was.idle_after_s)
             .filter(|seconds| *seconds > 0),
+        truncate_inputs: order
+            .truncate_inputs
+            .or(was.truncate_inputs)
+            .filter(|truncates| *truncates),
     });
     let new = DeploymentOptions {
         deployment,

@@ -4,6 +4,7 @@ use axum::body::Body;
 use axum::http::Response;
 use izar_gateway::dialect::Dialect;
 use izar_inference::error::Error;
+use izar_inference::input::STOPS;
 use serde_json::json;
 
 use super::{Messages, count};
@@ -25,21 +26,21 @@ const NOTES: &[Note] = &[
     note("messages[].content", "A text, or blocks.").required(),
     note(
         "messages[].content[].source",
-        "An image, as `data` or a `file_id`. Izar fetches no URL.",
+        "An image or a document, as `data` or a `file_id`. Izar fetches no URL.",
     ),
     note("system", "Instructions that come before the conversation."),
     note(
         "stop_sequences",
         "Texts that end the answer. They are not part of it.",
     )
-    .within(&[Limit::Count(0, 16)]),
+    .within(&[Limit::Count(0, STOPS)]),
     note("stop_sequences[]", "").within(&[Limit::Length(1, 1024)]),
     note("stream", "Send the answer as events while it is generated."),
     note(
         "temperature",
         "How random the answer is. 0 always takes the likeliest token.",
     )
-    .within(&[Limit::Range(0.0, 1.0)]),
+    .within(&[Limit::Range(0.0, 2.0)]),
     note(
         "top_p",
         "Only the likeliest tokens that together have this probability are drawn from.",

@@ -4,25 +4,19 @@
 //! Coding tools send many fields that only matter to Anthropic's own servers, such as
 //! `cache_control`; these are ignored.
 
-use izar_common::chat::{Conversation, Message, Role, Tool, ToolCall, ToolChoice};
-use izar_inference::attached::prepend;
+use izar_common::chat::{Conversation, Tool, ToolChoice};
 use izar_inference::error::Error;
-use izar_inference::input::{self, Budget, Options, Prompt, Reasoning, Request, Variable};
-use izar_inference::transcript::{self, Transcript, UnknownCall};
+use izar_inference::input::{self, Budget, Options, Prompt, Reasoning, Request, Variable, within};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
+use super::messages::{self, MessageIn, Piece};
 use crate::content::Content;
-use crate::images::{self, Location};
 use crate::schema;
 use crate::tools::Tools;
-
-/// Claude Code writes this line into its system prompt. It differs in every request, so with it no
-/// prompt would be found in the cache. Only Anthropic's accounting reads it.
-const BILLING: &str = "x-anthropic-billing-header:";
 
 /// The values of `output_config.effort`.
 const EFFORTS: [&str; 5] = ["low", "medium", "high", "xhigh", "max"];
@@ -32,7 +26,7 @@ const EFFORTS: [&str; 5] = ["low", "medium", "high", "xhigh", "max"];
 pub struct Body {
     model: Option<String>,
     messages: Option<Vec<MessageIn>>,
-    system: Option<Content<TextBlock>>,
+    system: Option<Content<Piece>>,
     max_tokens: Option<u64>,
     stop_sequences: Option<Vec<String>>,
     stream: Option<bool>,
@@ -51,12 +45,6 @@ pub struct Body {
     mcp_servers: Option<Vec<IgnoredAny>>,
     #[schemars(skip)]
     container: Option<IgnoredAny>,
-}
-
-#[derive(Debug, Deserialize, JsonSchema)]
-struct MessageIn {
-    role: Option<String>,
-    content: Option<Content<Block>>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -133,9 +121,11 @@ impl Body {
         let stops = self.stop_sequences.take().unwrap_or_default();
         input::check_stops("stop_sequences", &stops)?;
         let mut options = Options {
-            temperature: share("temperature", self.temperature)?,
+            // Anthropic allows up to 1, and DeepSeek up to 2.
+            temperature: within("temperature", self.temperature, 0.0..=2.0)?,
             // 0 would keep no token. The smallest positive number keeps only the most probable one.
-            top_p: share("top_p", self.top_p)?.map(|share| share.max(f32::MIN_POSITIVE)),
+            top_p: within("top_p", self.top_p, 0.0..=1.0)?
+                .map(|share| share.max(f32::MIN_POSITIVE)),
             top_k: self.top_k,
             stops,
             stream: self.stream.unwrap_or(false),
@@ -146,7 +136,7 @@ impl Body {
         self.read_format(&mut options)?;
         let tools = self.read_tools(&mut options)?;
         let (messages, continues) =
-            messages(self.system, self.messages.unwrap_or_default(), &mut options)?;
+            messages::read(self.system, self.messages.unwrap_or_default(), &mut options)?;
         let conversation = Conversation {
             messages,
             tools,
@@ -323,235 +313,4 @@ impl Body {
 /// The beginning of a client's word, for an error.
 fn short(word: &str) -> String {
     word.chars().take(40).collect()
-}
-
-/// Checks that a number is from 0 to 1.
-fn share(name: &str, value: Option<f64>) -> Result<Option<f32>, Error> {
-    match value {
-        Some(value) if !(0.0..=1.0).contains(&value) => Err(Error::invalid(
-            name,
-            format!("`{name}` is {value}; it must be from 0 to 1"),
-        )),
-        value => Ok(value.map(|value| value as f32)),
-    }
-}
-
-/// A content block. Which fields it has depends on its type.
-#[derive(Debug, Deserialize, JsonSchema)]
-struct Block {
-    r#type: Option<String>,
-    text: Option<String>,
-    thinking: Option<String>,
-    source: Option<Location>,
-    // A call.
-    id: Option<String>,
-    name: Option<String>,
-    input: Option<Box<RawValue>>,
-    // The result of a call.
-    tool_use_id: Option<String>,
-    content: Option<Content<TextBlock>>,
-    is_error: Option<bool>,
-}
-
-/// A block of the system prompt or of a tool's result.
-#[derive(Debug, Deserialize, JsonSchema)]
-struct TextBlock {
-    r#type: Option<String>,
-    text: Option<String>,
-    tool_name: Option<String>,
-    source: Option<Location>,
-}
-
-/// The text or image of each block. `path` is where they are in the body.
-fn pieces(
-    role: Role,
-    content: Option<Content<TextBlock>>,
-    path: &str,
-    options: &mut Options,
-) -> Result<Vec<Message>, Error> {
-    let blocks = match content {
-        Some(Content::Text(text)) => return Ok(vec![Message::new(role, text)]),
-        Some(Content::Parts(blocks)) => blocks,
-        None => Vec::new(),
-    };
-    let piece = |(i, block): (usize, TextBlock)| {
-        let path = format!("{path}[{i}]");
-        let required = |field| Error::required(&format!("{path}.{field}"));
-        let text = match block.r#type.as_deref() {
-            Some("text") => block.text.ok_or_else(|| required("text"))?,
-            // The result of a search for tools. The prompt already describes all of them.
-            Some("tool_reference") => {
-                let name = block.tool_name.ok_or_else(|| required("tool_name"))?;
-                format!("The tool `{name}` is available.")
-            }
-            Some(kind) if images::is_image(kind) => {
-                return Ok(image(role, block.source, &path, false, options));
-            }
-            kind => options
-                .omitted
-                .medium(&path, kind.unwrap_or_default())
-                .ok_or_else(|| wrong_block(&format!("{path}.type"), kind))?,
-        };
-        Ok(Message::new(role, text))
-    };
-    blocks.into_iter().enumerate().map(piece).collect()
-}
-
-/// A message that has only the image of a block.
-fn image(
-    role: Role,
-    location: Option<Location>,
-    path: &str,
-    is_needed: bool,
-    options: &mut Options,
-) -> Message {
-    let (mut message, source) = (Message::new(role, ""), images::source(path, location, None));
-    options
-        .attached
-        .add(&mut message, path.to_owned(), source, is_needed);
-    message
-}
-
-fn wrong_block(field: &str, kind: Option<&str>) -> Error {
-    match kind {
-        Some(kind) => Error::unsupported(field, &format!("`{}` cannot be used here", short(kind))),
-        None => Error::required(field),
-    }
-}
-
-/// Builds the conversation, and returns whether the answer continues its last message.
-fn messages(
-    system: Option<Content<TextBlock>>,
-    messages: Vec<MessageIn>,
-    options: &mut Options,
-) -> Result<(Vec<Message>, bool), Error> {
-    let mut transcript = Transcript::default();
-    for mut piece in pieces(Role::System, system, "system", options)? {
-        if let Some(header) = piece.content.strip_prefix(BILLING) {
-            piece.content = header
-                .split_once('\n')
-                .map_or("", |(_, rest)| rest)
-                .to_owned();
-        }
-        if !input::is_blank(&piece) {
-            transcript.add(piece);
-        }
-    }
-    if messages.is_empty() {
-        let message = "`messages` must have at least one message";
-        return Err(Error::invalid("messages", message));
-    }
-    let mut continues = false;
-    let newest = messages.iter().rposition(is_from_user);
-    for (i, message) in messages.into_iter().enumerate() {
-        let at = |field: &str| format!("messages[{i}].{field}");
-        let role = match message.role.as_deref() {
-            Some("user") => Role::User,
-            Some("assistant") => Role::Assistant,
-            Some("system") => Role::System,
-            _ => {
-                let field = at("role");
-                let message = format!("`{field}` must be user, assistant or system");
-                return Err(Error::invalid(&field, message));
-            }
-        };
-        continues = role == Role::Assistant;
-        match message
-            .content
-            .ok_or_else(|| Error::required(&at("content")))?
-        {
-            Content::Text(text) => transcript.say(role, &text),
-            Content::Parts(blocks) => {
-                for (j, block) in blocks.into_iter().enumerate() {
-                    let path = format!("messages[{i}].content[{j}]");
-                    add(
-                        &mut transcript,
-                        role,
-                        block,
-                        &path,
-                        Some(i) == newest,
-                        options,
-                    )?;
-                }
-            }
-        }
-    }
-    let messages = transcript.into_messages();
-    if continues && messages.last().is_some_and(|last| !last.calls.is_empty()) {
-        let message = "the last message in `messages` calls tools; a message with their results \
-                       (`tool_result`) must follow it";
-        return Err(Error::invalid("messages", message));
-    }
-    Ok((messages, continues))
-}
-
-/// Whether the user says something in a message. The results of tools have the user's role, too.
-fn is_from_user(message: &MessageIn) -> bool {
-    let is_result = |block: &Block| block.r#type.as_deref() == Some("tool_result");
-    let only_results =
-        matches!(&message.content, Some(Content::Parts(blocks)) if blocks.iter().all(is_result));
-    message.role.as_deref() == Some("user") && !only_results
-}
-
-/// Adds a content block of a message. `path` is where it is in the body. `is_newest`: the message is the
-/// user's last one, of which nothing is left out.
-fn add(
-    transcript: &mut Transcript,
-    role: Role,
-    block: Block,
-    path: &str,
-    is_newest: bool,
-    options: &mut Options,
-) -> Result<(), Error> {
-    let at = |field: &str| format!("{path}.{field}");
-    match (block.r#type.as_deref(), role) {
-        (Some("text"), _) => {
-            let text = block.text.ok_or_else(|| Error::required(&at("text")))?;
-            transcript.say(role, &text);
-        }
-        (Some(kind), _) if images::is_image(kind) => {
-            transcript.add(image(role, block.source, path, is_newest, options));
-        }
-        (Some("thinking"), Role::Assistant) => {
-            let thinking = block
-                .thinking
-                .ok_or_else(|| Error::required(&at("thinking")))?;
-            transcript.think(&thinking);
-        }
-        // Only Anthropic's servers could read it.
-        (Some("redacted_thinking"), Role::Assistant) => {}
-        // The conversation began on a server that searches by itself.
-        (Some(kind @ ("server_tool_use" | "web_search_tool_result")), Role::Assistant) => {
-            options.omitted.add(path, kind)
-        }
-        (Some("tool_use"), Role::Assistant) => transcript.call(ToolCall {
-            id: block.id.ok_or_else(|| Error::required(&at("id")))?,
-            name: block.name.ok_or_else(|| Error::required(&at("name")))?,
-            arguments: block
-                .input
-                .map_or_else(|| "{}".to_owned(), |input| input.get().to_owned()),
-        }),
-        (Some("tool_result"), Role::User) => {
-            let field = at("tool_use_id");
-            let id = block.tool_use_id.ok_or_else(|| Error::required(&field))?;
-            let mut result = Message::new(Role::Tool, "");
-            for piece in pieces(Role::Tool, block.content, &at("content"), options)? {
-                transcript::join(&mut result, piece);
-            }
-            if block.is_error == Some(true) {
-                // Templates have no other way to say it.
-                prepend(&mut result, "Error: ");
-            }
-            transcript.result(id, result).map_err(|UnknownCall| {
-                let message = format!("`{field}` is not the id of an earlier `tool_use` block");
-                Error::invalid(&field, message)
-            })?;
-        }
-        (kind, _) => {
-            let optional = kind.filter(|_| !is_newest);
-            let note = optional.and_then(|kind| options.omitted.medium(path, kind));
-            transcript.say(role, &note.ok_or_else(|| wrong_block(&at("type"), kind))?);
-        }
-    }
-    Ok(())
 }

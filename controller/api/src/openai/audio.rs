@@ -1,4 +1,4 @@
-//! `POST /v1/audio/transcriptions`: a recording goes in, its text comes out.
+//! `POST /v1/audio/transcriptions` and `/v1/audio/translations`: a recording goes in, its text comes out.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -7,12 +7,13 @@ use axum::Router;
 use axum::body::Body;
 use axum::routing::post;
 use futures_util::{StreamExt, stream};
-use izar_gateway::Gateway;
 use izar_gateway::form::Form;
 use izar_gateway::front::Streamed;
 use izar_gateway::request::{Endpoint, Taken};
 use izar_gateway::response::{event_stream, typed};
+use izar_gateway::{Gateway, headers};
 use izar_inference::error::Error;
+use izar_inference::omitted::Omitted;
 use izar_services::speech::{Recording, Segment, Transcriber, Transcription};
 use izar_state::access::policy::Operation;
 use serde_json::{Value, json};
@@ -21,18 +22,17 @@ use super::Chat;
 use super::objects::{Answered, answer};
 
 pub const ROUTE: &str = "/v1/audio/transcriptions";
+pub const TRANSLATIONS: &str = "/v1/audio/translations";
 
 const FORMATS: [&str; 5] = ["json", "text", "verbose_json", "srt", "vtt"];
 
 pub fn routes(router: Router<Gateway>, transcriber: &Arc<Transcriber>) -> Router<Gateway> {
-    router.route(
-        ROUTE,
-        post(
-            Endpoint::new(&Chat, Operation::Audio, transcriber, transcribe)
-                .for_uploads()
-                .available(),
-        ),
-    )
+    let endpoint = Endpoint::new(&Chat, Operation::Audio, transcriber, transcribe)
+        .for_uploads()
+        .available();
+    router
+        .route(ROUTE, post(endpoint.clone()))
+        .route(TRANSLATIONS, post(endpoint))
 }
 
 /// The key's permit for preparing a request is kept to the end, because the recording stays in memory.
@@ -40,7 +40,10 @@ async fn transcribe(transcriber: Arc<Transcriber>, taken: Taken) -> Answered {
     let form = Form::read(&taken.head.headers, taken.body.clone()).await?;
     let format = form.get("response_format").unwrap_or("json");
     check(&form, format)?;
+    let translates = taken.head.uri.path() == TRANSLATIONS;
     let recording = Recording {
+        translates,
+        temperature: temperature(&form)?,
         model: form.need("model")?,
         file: &form.file,
         language: form.get("language"),
@@ -65,18 +68,36 @@ async fn transcribe(transcriber: Arc<Transcriber>, taken: Taken) -> Answered {
         segments.extend(more);
     }
 
+    let mut response = whole(format, translates, &transcription, &segments)?;
+    let mut omitted = Omitted::default();
+    for piece in segments
+        .chunk_by(|a, b| a.seek == b.seek)
+        .filter(|piece| piece[0].is_looping)
+    {
+        omitted.add(&format!("file[{}s]", piece[0].start as u64), "repetition");
+    }
+    headers::write_omitted(&omitted, response.headers_mut());
+    Ok(response)
+}
+
+fn whole(
+    format: &str,
+    translates: bool,
+    transcription: &Transcription,
+    segments: &[Segment],
+) -> Answered {
     let text: String = segments.iter().map(|segment| &*segment.text).collect();
     let (text, seconds) = (text.trim(), transcription.seconds());
     let usage = json!({"type": "duration", "seconds": seconds.ceil() as u64});
     let plain = |text: String| Ok(typed("text/plain; charset=utf-8", text));
     match format {
         "text" => plain(format!("{text}\n")),
-        "srt" => plain(subtitles(&segments, ',')),
-        "vtt" => plain(format!("WEBVTT\n\n{}", subtitles(&segments, '.'))),
+        "srt" => plain(subtitles(segments, ',')),
+        "vtt" => plain(format!("WEBVTT\n\n{}", subtitles(segments, '.'))),
         "verbose_json" => {
             let segments: Value = segments.iter().enumerate().map(verbose).collect();
             answer(&json!({
-                "task": "transcribe", "language": transcription.language(), "duration": seconds,
+                "task": if translates { "translate" } else { "transcribe" }, "language": transcription.language(), "duration": seconds,
                 "text": text, "segments": segments, "usage": usage,
             }))
         }
@@ -87,13 +108,30 @@ async fn transcribe(transcriber: Arc<Transcriber>, taken: Taken) -> Answered {
 fn verbose((id, segment): (usize, &Segment)) -> Value {
     let mut object = json!({
         "id": id, "seek": segment.seek, "start": segment.start, "end": segment.end, "text": segment.text,
-        "tokens": segment.tokens, "temperature": 0.0, "compression_ratio": segment.compression_ratio,
+        "tokens": segment.tokens, "compression_ratio": segment.compression_ratio,
+        "temperature": (f64::from(segment.temperature) * 1000.0).round() / 1000.0,
     });
+    flag(segment, &mut object);
     if let Some(confidence) = segment.confidence {
         object["avg_logprob"] = confidence.avg_logprob.into();
         object["no_speech_prob"] = confidence.no_speech_prob.into();
     }
     object
+}
+
+/// Marks the JSON of a segment from which words may be missing.
+fn flag(segment: &Segment, object: &mut Value) {
+    if segment.is_looping {
+        object["repetition_cut"] = true.into();
+    }
+}
+
+fn temperature(form: &Form) -> Result<f32, Error> {
+    let number = form.get("temperature").map_or(Ok(0.0), str::parse).ok();
+    let wrong = || Error::invalid("temperature", "`temperature` must be a number from 0 to 1");
+    number
+        .filter(|number| (0.0..=1.0).contains(number))
+        .ok_or_else(wrong)
 }
 
 fn check(form: &Form, format: &str) -> Result<(), Error> {
@@ -108,15 +146,6 @@ fn check(form: &Form, format: &str) -> Result<(), Error> {
         return Err(Error::unsupported(
             "timestamp_granularities",
             "only segments have timestamps",
-        ));
-    }
-    if form
-        .get("temperature")
-        .is_some_and(|number| number.parse() != Ok(0.0))
-    {
-        return Err(Error::unsupported(
-            "temperature",
-            "a transcript always has the likeliest words; use 0",
         ));
     }
     match form.get("include") {
@@ -139,9 +168,9 @@ fn events(transcription: Transcription, first: Vec<Segment>) -> Body {
                 &segment.text
             };
             all.push_str(delta);
-            event(
-                json!({"type": "transcript.text.delta", "delta": delta, "start": segment.start, "end": segment.end}),
-            )
+            let mut data = json!({"type": "transcript.text.delta", "delta": delta, "start": segment.start, "end": segment.end});
+            flag(&segment, &mut data);
+            event(data)
         };
         segments.into_iter().map(delta).collect::<String>()
     };

@@ -3,25 +3,26 @@
 mod continued;
 
 use std::collections::HashSet;
-use std::fmt;
 
 use axum::body::Body;
 use axum::http::Response;
 use izar_common::chat::{Conversation, Message, Role, ToolCall, ToolChoice};
 use izar_common::id::TurnId;
 use izar_gateway::dialect::Dialect;
+use izar_inference::attached::{Attached, Medium};
 use izar_inference::error::Error;
 use izar_inference::input::{Options, Prompt, Reasoning, Request, is_blank};
 use izar_inference::output::{self, Answer, Events, Head};
+use izar_inference::parts;
 use schemars::JsonSchema;
-use serde::de::{self, Deserialize, Deserializer, SeqAccess, Visitor};
 use serde::{Deserialize as FromJson, Serialize};
 use serde_json::Value;
 
 use super::parameters::Parameters;
 use super::stores::search;
 use super::{Kind, UsageOut, error, fingerprint, finish_reason, logprobs, sse, tools};
-use crate::images::{self, Location};
+use crate::content::Content;
+use crate::images::{self, FileIn, Location};
 use crate::openapi::Shape;
 
 /// The dialect of `POST /v1/chat/completions`.
@@ -47,8 +48,8 @@ impl Dialect for Chat {
         let mut parameters: Parameters<Vec<MessageIn>> = Parameters::parse(Kind::Chat, body)?;
         let messages = parameters.messages.take().unwrap_or_default();
         let continues = continued::is_wanted(&messages, &parameters)?;
-        let mut media = Options::default();
-        let messages = self::messages(messages, &mut media)?;
+        let mut attached = Attached::default();
+        let messages = self::messages(messages, &mut attached)?;
         if continues {
             continued::check(&messages)?;
         }
@@ -56,8 +57,7 @@ impl Dialect for Chat {
         let choice = parameters.tool_choice.take();
         let model = parameters.model()?.to_owned();
         let mut options = Options {
-            omitted: media.omitted,
-            attached: media.attached,
+            attached,
             ..parameters.options(Kind::Chat)?
         };
         let (tools, tool_choice) = tools::read(definitions, choice, &mut options)?;
@@ -123,7 +123,7 @@ impl Dialect for Chat {
 #[derive(Debug, FromJson, JsonSchema)]
 struct MessageIn {
     role: Option<String>,
-    content: Option<Content>,
+    content: Option<Content<Part>>,
     /// From DeepSeek's API: the answer continues this message, which is the last one.
     prefix: Option<bool>,
     /// The same in Moonshot's and Alibaba's.
@@ -149,48 +149,20 @@ struct FunctionIn {
     arguments: Option<String>,
 }
 
-/// The content of a message: a text, or an array of parts.
-#[derive(Debug, JsonSchema)]
-#[schemars(untagged)]
-enum Content {
-    Text(String),
-    Parts(Vec<Part>),
-}
-
 #[derive(Debug, FromJson, JsonSchema)]
 struct Part {
     r#type: Option<String>,
     text: Option<String>,
     image_url: Option<Location>,
-}
-
-/// Written by hand, because the errors of an untagged enum would not name the path of the invalid
-/// value.
-impl<'de> Deserialize<'de> for Content {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Either;
-        impl<'de> Visitor<'de> for Either {
-            type Value = Content;
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a string or an array of parts")
-            }
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<Content, E> {
-                Ok(Content::Text(text.to_owned()))
-            }
-            fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Content, A::Error> {
-                let mut parts = Vec::new();
-                while let Some(part) = seq.next_element()? {
-                    parts.push(part);
-                }
-                Ok(Content::Parts(parts))
-            }
-        }
-        deserializer.deserialize_any(Either)
-    }
+    file: Option<FileIn>,
+    /// DeepSeek has the fields of a file in the part itself.
+    file_id: Option<String>,
+    file_data: Option<String>,
+    filename: Option<String>,
 }
 
 /// Checks the messages of a body.
-fn messages(messages: Vec<MessageIn>, options: &mut Options) -> Result<Vec<Message>, Error> {
+fn messages(messages: Vec<MessageIn>, attached: &mut Attached) -> Result<Vec<Message>, Error> {
     if messages.is_empty() {
         return Err(Error::invalid(
             "messages",
@@ -198,13 +170,10 @@ fn messages(messages: Vec<MessageIn>, options: &mut Options) -> Result<Vec<Messa
         ));
     }
     let mut called = HashSet::new();
-    let newest = messages
-        .iter()
-        .rposition(|message| message.role.as_deref() == Some("user"));
     let messages: Vec<_> = messages
         .into_iter()
         .enumerate()
-        .map(|(i, message)| self::message(i, message, &mut called, Some(i) == newest, options))
+        .map(|(i, message)| self::message(i, message, &mut called, attached))
         .collect::<Result<_, _>>()?;
     if messages.iter().all(is_blank) {
         return Err(Error::invalid(
@@ -215,14 +184,12 @@ fn messages(messages: Vec<MessageIn>, options: &mut Options) -> Result<Vec<Messa
     Ok(messages)
 }
 
-/// Checks message `i`. `called` has the ids of all tool calls before it. `is_newest`: it is the user's last
-/// message, of which nothing is left out.
+/// Checks message `i`. `called` has the ids of all tool calls before it.
 fn message(
     i: usize,
     message: MessageIn,
     called: &mut HashSet<String>,
-    is_newest: bool,
-    options: &mut Options,
+    attached: &mut Attached,
 ) -> Result<Message, Error> {
     let at = |field: &str| format!("messages[{i}].{field}");
     let role = role(message.role.as_deref(), &at("role"))?;
@@ -234,7 +201,7 @@ fn message(
     }
     let said = match message.content {
         Some(Content::Text(text)) => Message::new(role, text),
-        Some(Content::Parts(parts)) => join(role, parts, &at("content"), is_newest, options)?,
+        Some(Content::Parts(parts)) => of_parts(role, parts, &at("content"), attached)?,
         None if matches!(role, Role::Assistant | Role::Tool) => Message::new(role, ""),
         None => return Err(required(at("content"))),
     };
@@ -312,37 +279,37 @@ fn call_id(id: Option<String>, field: &str, called: &HashSet<String>) -> Result<
     Err(Error::invalid(field, message))
 }
 
-fn join(
+fn of_parts(
     role: Role,
-    parts: Vec<Part>,
+    given: Vec<Part>,
     at: &str,
-    is_newest: bool,
-    options: &mut Options,
+    attached: &mut Attached,
 ) -> Result<Message, Error> {
-    let (mut all, mut has_text) = (Message::new(role, ""), false);
-    for (j, part) in parts.into_iter().enumerate() {
-        let field = || format!("{at}[{j}]");
-        let text = match part.r#type.as_deref() {
-            Some("text") => part.text.ok_or_else(|| required(field() + ".text"))?,
+    let mut message = Message::new(role, "");
+    for (j, part) in given.into_iter().enumerate() {
+        let field = format!("{at}[{j}]");
+        match part.r#type.as_deref() {
+            Some("text") => parts::push(
+                &mut message,
+                &part.text.ok_or_else(|| required(field + ".text"))?,
+            ),
             Some(kind) if images::is_image(kind) => {
-                let source = images::source(&field(), part.image_url, None);
-                options.attached.add(&mut all, field(), source, is_newest);
-                continue;
+                let source = images::source(&field, part.image_url, None);
+                attached.add(&mut message, field, Medium::Image, source);
             }
-            kind => kind
-                .filter(|_| !is_newest)
-                .and_then(|kind| options.omitted.medium(&field(), kind))
-                .ok_or_else(|| {
-                    let kind = kind.unwrap_or("none");
-                    let detail = format!("it is `{kind:.40}`, and not `text` or `image_url`");
-                    Error::unsupported(&(field() + ".type"), &detail)
-                })?,
-        };
-        all.seams.extend(has_text.then_some(all.content.len()));
-        all.content.push_str(&text);
-        has_text = true;
+            Some("file" | "input_file") => {
+                let file = part.file.unwrap_or(FileIn {
+                    file_id: part.file_id,
+                    file_data: part.file_data,
+                    filename: part.filename,
+                    file_url: None,
+                });
+                file.attach(&mut message, field, attached);
+            }
+            kind => attached.add_other(&mut message, field, kind)?,
+        }
     }
-    Ok(all)
+    Ok(message)
 }
 
 #[derive(Serialize)]
@@ -475,8 +442,12 @@ mod tests {
             Some("messages[0].content"),
             "`\\ud83d` at line 1, column 47 is only half of a character",
         );
-        let video = r#"{"messages": [{"role": "user", "content": [{"type": "video_url", "video_url": {}}]}]}"#;
-        check(video, Some("messages[0].content[0].type"), "not supported");
+        let unknown = r#"{"messages": [{"role": "user", "content": [{"type": "hologram"}]}]}"#;
+        check(
+            unknown,
+            Some("messages[0].content[0].type"),
+            "not supported",
+        );
         let bare = r#"{"messages": [{"role": "user", "content": [{"type": "text"}]}]}"#;
         check(bare, Some("messages[0].content[0].text"), "required");
         let number =
@@ -552,6 +523,7 @@ mod tests {
         let Prompt::Chat(messages) = request.prompts.remove(0) else {
             panic!("a chat")
         };
+        assert_eq!(messages.messages[2].seams, [1]);
         let read: Vec<_> = messages
             .messages
             .iter()

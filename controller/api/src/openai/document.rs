@@ -4,10 +4,11 @@
 use axum::body::Body;
 use axum::http::Response;
 use izar_inference::error::Error;
+use izar_inference::input::STOPS;
 use serde_json::json;
 
 use super::thinking::EFFORTS;
-use super::{Chat, Completions, Responses, embeddings, error, rerank, tokens};
+use super::{Chat, Completions, Responses, embeddings, error, rerank, score, tokens};
 use crate::openapi::{ANY, Errors, Limit, Note, Route, note};
 
 mod objects;
@@ -81,8 +82,8 @@ const SHARED: &[Note] = &[
         "stop",
         "Texts that end the answer. They are not part of it.",
     )
-    .within(&[Limit::Length(1, 1024), Limit::Count(0, 16)]),
-    note("stop[]", "").within(&[Limit::Length(1, 1024)]),
+    .within(&[Limit::Length(0, 1024), Limit::Count(0, STOPS)]),
+    note("stop[]", "").within(&[Limit::Length(0, 1024)]),
     note("stop_token_ids", "More tokens that end the answer."),
     note(
         "include_stop_str_in_output",
@@ -127,6 +128,10 @@ const SHARED: &[Note] = &[
         "guided_grammar",
         "A grammar that derives the answer, in GBNF or Lark.",
     ),
+    note(
+        "skip_special_tokens",
+        "False: the answer has the names of special tokens.",
+    ),
     note("echo", "Repeat the prompt before the answer."),
 ];
 
@@ -146,10 +151,10 @@ const CHAT: &[Note] = &[
         .required(),
     note(
         "messages[].content",
-        "A text, or parts of type `text` and `image_url`.",
+        "A text, or parts of type `text`, `image_url` and `file`.",
     ),
     note("messages[].content[].type", "")
-        .within(&[Limit::Texts(&["text", "image_url"])])
+        .within(&[Limit::Texts(&["text", "image_url", "file"])])
         .required(),
     note(
         "messages[].content[].image_url.url",
@@ -263,7 +268,16 @@ const RESPONSES: &[Note] = &[
         "input[].content[].image_url",
         "A data URL. Izar fetches no other.",
     ),
-    note("input[].content[].file_id", "An uploaded image."),
+    note("input[].content[].file_id", "An uploaded image or file."),
+    note(
+        "conversation",
+        "The id of the conversation that this response continues.",
+    ),
+    note(
+        "truncation",
+        "`auto` leaves out the oldest messages until the rest fits; `disabled` refuses instead.",
+    )
+    .within(&[Limit::Texts(&["auto", "disabled"])]),
     note("input", "A text, or the items of the conversation so far.")
         .within(&[Limit::Count(1, ANY)])
         .required(),
@@ -377,6 +391,11 @@ pub fn routes() -> Vec<Route> {
         embeddings::documented(refuse),
         tokens::to_tokens_documented(refuse),
         tokens::to_text_documented(refuse),
+        tokens::info_documented(refuse),
+        score::documented("/v1/score", refuse),
+        score::documented("/score", refuse),
+        Route::get("/v1/user/balance", "Says whether today's quota has tokens left, in DeepSeek's form", Errors::Run, refuse)
+            .answers(vec![json!({"is_available": true, "balance_infos": []})], &[]),
         rerank::documented("/v1/rerank", refuse),
         rerank::documented("/v2/rerank", refuse),
         rerank::documented("/rerank", refuse),

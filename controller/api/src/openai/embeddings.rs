@@ -79,10 +79,8 @@ pub fn parse(json: &[u8]) -> Result<Asked, Error> {
             (None, None) => Prompting::Default,
         },
         shares: Default::default(),
-        field: match texts.len() {
-            1 => |_| "input".to_owned(),
-            _ => |at| format!("input[{at}]"),
-        },
+        queries: 0,
+        field: fields_of("input", texts.len()),
         texts,
         cut: cut(fields.truncate_prompt_tokens)?,
         dimensions: dimensions(fields.dimensions)?,
@@ -189,12 +187,20 @@ pub fn model(model: Option<String>) -> Result<String, Error> {
         .ok_or_else(|| Error::invalid("model", "`model` is required"))
 }
 
+/// Names each of `count` texts that a client has sent in `field`.
+pub fn fields_of(field: &'static str, count: usize) -> Box<dyn Fn(usize) -> String + Send + Sync> {
+    Box::new(move |at| match count {
+        1 => field.to_owned(),
+        _ => format!("{field}[{at}]"),
+    })
+}
+
 /// Reads `truncate_prompt_tokens`.
 pub fn cut(most: Option<Whole>) -> Result<Option<Cut>, Error> {
     most.map(|Whole(most)| Cut::read(most)).transpose()
 }
 
-fn dimensions(wanted: Option<Whole>) -> Result<Option<u32>, Error> {
+pub fn dimensions(wanted: Option<Whole>) -> Result<Option<u32>, Error> {
     let Some(Whole(wanted)) = wanted else {
         return Ok(None);
     };

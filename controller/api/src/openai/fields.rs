@@ -46,7 +46,6 @@ enum Rule {
 #[derive(Debug, Clone, Copy)]
 enum Neutral {
     No,
-    Yes,
     Number(f64),
     Text(&'static str),
     /// An empty string, array or object.
@@ -88,7 +87,6 @@ impl Neutral {
     fn is(self, given: Given<'_>, kind: Kind) -> bool {
         match self {
             Neutral::No => given == Given::Bool(false),
-            Neutral::Yes => given == Given::Bool(true),
             Neutral::Number(number) => given == Given::Number(number),
             Neutral::Text(text) => given == Given::Text(text),
             Neutral::Empty => matches!(given, Given::Empty | Given::Text("")),
@@ -471,7 +469,6 @@ mod tests {
             ),
             (r#"{"stop_regex": "a"}"#, "stop_regex"),
             (r#"{"mirostat": 2}"#, "mirostat"),
-            (r#"{"skip_special_tokens": false}"#, "skip_special_tokens"),
             (r#"{"web_search_options": {}}"#, "web_search_options"),
             (
                 r#"{"response_format": {"type": "json_object", "triggers": ["a"]}}"#,

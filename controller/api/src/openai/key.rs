@@ -23,3 +23,10 @@ pub async fn show(quotas: Arc<Quotas>, Taken { caller, ctx, .. }: Taken) -> Answ
         "tenant": caller.tenant, "day": today.day.to_string(), "resets_ms": today.span_ms.end,
     }))
 }
+
+/// `GET /user/balance`, which DeepSeek's clients call to test a key. There is no money here, so it only says
+/// whether today's quota has tokens left.
+pub async fn balance(quotas: Arc<Quotas>, taken: Taken) -> Answered {
+    let is_available = quotas.tokens_left(&taken.caller) != Some(0);
+    answer(&json!({"is_available": is_available, "balance_infos": []}))
+}

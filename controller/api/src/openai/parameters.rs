@@ -5,6 +5,7 @@
 //! servers, such as a `seed` of -1, mean the same here.
 
 mod form;
+mod processor;
 mod tokens;
 
 use std::collections::BTreeMap;
@@ -13,6 +14,7 @@ use izar_common::chat::{TOP_LOGPROBS, Token, ToolChoice};
 use izar_gateway::body;
 use izar_inference::error::Error;
 use izar_inference::input::{self, Options, Truncation, Variable, within};
+use izar_inference::omitted::Omitted;
 use schemars::JsonSchema;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::value::RawValue;
@@ -88,6 +90,11 @@ pub struct Parameters<M = IgnoredAny, P = IgnoredAny> {
     grammar: Option<String>,
     regex: Option<String>,
     ebnf: Option<String>,
+    skip_special_tokens: Option<bool>,
+    mm_processor_kwargs: Option<processor::Settings>,
+    /// vLLM's recipe for DeepSeek-OCR sets a guard against repetition here.
+    vllm_xargs: Option<processor::Extra>,
+    verbosity: Option<String>,
 
     // These are only for chats.
     pub tools: Option<Vec<Box<RawValue>>>,
@@ -171,14 +178,10 @@ impl<M, P> Parameters<M, P> {
         let stream = self.stream.unwrap_or(false);
         let include_usage = self
             .stream_options
-            .and_then(|options| options.include_usage)
-            .unwrap_or(false);
-        if include_usage && !stream {
-            return Err(Error::invalid(
-                "stream_options",
-                "`stream_options` is only allowed with `stream`: true",
-            ));
-        }
+            .is_some_and(|options| stream && options.include_usage == Some(true));
+        let mut omitted = Omitted::default();
+        processor::note_extra(self.vllm_xargs, &mut omitted);
+        verbosity("verbosity", self.verbosity.as_deref(), &mut omitted)?;
         let form = form::Fields {
             response_format: self.response_format,
             structured_outputs: self.structured_outputs,
@@ -209,8 +212,7 @@ impl<M, P> Parameters<M, P> {
             ));
         }
         let choices = choices(self.n, self.best_of)?;
-        let Stop(stops) = self.stop.unwrap_or_default();
-        input::check_stops("stop", &stops)?;
+        let stops = stops("stop", self.stop)?;
         let max_tokens = max_tokens(
             kind,
             [
@@ -245,6 +247,9 @@ impl<M, P> Parameters<M, P> {
                 self.top_logprobs,
             )?,
             truncation: truncation(self.truncate_prompt_tokens, self.truncation_side)?,
+            pixels: self.mm_processor_kwargs.unwrap_or_default().pixels()?,
+            shows_special: self.skip_special_tokens == Some(false),
+            omitted,
             echo,
             grammar,
             format_field,
@@ -286,8 +291,31 @@ fn check_no_chat(tools: Option<&[Box<RawValue>]>, variables: &[Variable]) -> Res
     }
 }
 
+/// The stop strings. Front ends send an empty one for none.
+pub fn stops(field: &str, stop: Option<Stop>) -> Result<Vec<String>, Error> {
+    let Stop(mut stops) = stop.unwrap_or_default();
+    stops.retain(|stop| !stop.is_empty());
+    input::check_stops(field, &stops)?;
+    Ok(stops)
+}
+
+/// No model here has such a setting, and agents send it by the model's name.
+pub fn verbosity(field: &str, level: Option<&str>, omitted: &mut Omitted) -> Result<(), Error> {
+    match level {
+        None | Some("medium") => {}
+        Some("low" | "high") => omitted.add(field, "unsupported"),
+        Some(_) => {
+            return Err(Error::invalid(
+                field,
+                format!("`{field}` must be low, medium or high"),
+            ));
+        }
+    }
+    Ok(())
+}
+
 /// How many of the most probable tokens to sample from. -1 and 0 mean all of them.
-fn top_k(Whole(top_k): Whole) -> Result<u32, Error> {
+pub fn top_k(Whole(top_k): Whole) -> Result<u32, Error> {
     match u32::try_from(top_k.max(0)) {
         Ok(count) if top_k >= -1 => Ok(count),
         _ => Err(Error::invalid(
@@ -330,7 +358,7 @@ fn truncation(tokens: Option<Whole>, side: Option<String>) -> Result<Option<Trun
 }
 
 /// The seed. -1 means a random one, as in vLLM and llama.cpp.
-fn seed(Whole(seed): Whole) -> Result<Option<u64>, Error> {
+pub fn seed(Whole(seed): Whole) -> Result<Option<u64>, Error> {
     match (i64::try_from(seed), u64::try_from(seed)) {
         (Ok(-1), _) => Ok(None),
         (Ok(seed), _) => Ok(Some(seed as u64)),

@@ -19,14 +19,17 @@ use izar_inference::output::Head;
 use schemars::JsonSchema;
 use serde::de::{self, Deserialize, Deserializer, MapAccess, Visitor};
 use serde::{Deserialize as FromJson, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::embeddings::{Usage, cut, model};
 use super::values::Whole;
 use crate::openapi::{ANY, Errors, Limit, Note, Route, Shape, note};
 
 /// The most documents of a request, as Cohere recommends.
-const DOCUMENTS: usize = 1000;
+pub const DOCUMENTS: usize = 1000;
+
+/// What the model reads in place of a blank document, so that the others keep their indexes.
+const BLANK: &str = "-";
 
 /// The schema skips the fields of other servers that are only read to refuse them.
 #[derive(Debug, FromJson, JsonSchema)]
@@ -87,6 +90,9 @@ pub fn parse(json: &[u8]) -> Result<Asked, Error> {
     let fields: Fields = body::parse(json)?;
     check_fixed(&fields)?;
     let query = text(fields.query, "query")?;
+    if query.is_empty() {
+        return Err(Error::invalid("query", "`query` is empty"));
+    }
     let documents = fields.documents.unwrap_or_default();
     if !(1..=DOCUMENTS).contains(&documents.len()) {
         let count = documents.len();
@@ -105,12 +111,21 @@ pub fn parse(json: &[u8]) -> Result<Asked, Error> {
             Error::invalid("top_n", message)
         })?,
     };
-    let texts = std::iter::once(&query).chain(&documents);
+    let blanks: Vec<_> = documents
+        .iter()
+        .map(|text| text.trim().is_empty())
+        .collect();
+    let read = documents
+        .iter()
+        .zip(&blanks)
+        .map(|(text, is_blank)| if *is_blank { BLANK } else { text });
+    let texts = std::iter::once(&*query).chain(read);
     let inputs = Inputs {
         model: model(fields.model)?,
         wanted: Wanted::Rankings,
-        texts: texts.map(|text| Prompt::Text(text.clone())).collect(),
-        field,
+        texts: texts.map(|text| Prompt::Text(text.to_owned())).collect(),
+        queries: 1,
+        field: Box::new(field),
         cut: cut(fields.truncate_prompt_tokens)?,
         dimensions: None,
         prompting: fields
@@ -122,13 +137,22 @@ pub fn parse(json: &[u8]) -> Result<Asked, Error> {
             document: fields.max_tokens_per_doc.filter(|most| *most > 0),
         },
     };
-    let count = documents.len();
     let documents = match fields.return_documents {
         Some(false) => Vec::new(),
         _ => documents,
     };
     let write = Box::new(move |head: &Head, vectors: Vec<_>| {
-        write(head, scores(&vectors, count), documents, most)
+        let mut scores = scores(&vectors, blanks.len());
+        // A blank document answers nothing, whatever the model makes of its stand-in.
+        let lowest = scores.iter().copied().fold(0.0, f64::min);
+        for (score, _) in scores
+            .iter_mut()
+            .zip(blanks)
+            .filter(|(_, is_blank)| *is_blank)
+        {
+            *score = lowest;
+        }
+        write(head, scores, documents, most)
     });
     Ok(Asked { inputs, write })
 }
@@ -155,8 +179,7 @@ pub fn documented(path: &'static str, write_error: fn(&Error) -> Response<Body>)
     let result =
         json!({"index": 1, "document": {"text": "Paris is in France."}, "relevance_score": 0.75});
     let usage = json!({"prompt_tokens": 17, "total_tokens": 17});
-    let answer =
-        json!({"id": "rerank-1", "model": "all-minilm-l6-v2", "usage": usage, "results": [result]});
+    let answer = json!({"id": "rerank-1", "model": "all-minilm-l6-v2", "usage": usage, "results": [result], "meta": {"tokens": {"input_tokens": 17}}});
     let summary = "Sorts documents by how well they match a query";
     let documents = ["Cats sleep all day.", "Paris is in France."];
     Route::get(path, summary, Errors::Run, write_error)
@@ -212,8 +235,7 @@ fn check_fixed(fields: &Fields) -> Result<(), Error> {
 
 fn text(given: Option<TextIn>, field: &str) -> Result<String, Error> {
     match given {
-        Some(TextIn(Some(text))) if !text.is_empty() => Ok(text),
-        Some(TextIn(Some(_))) => Err(Error::invalid(field, format!("`{field}` is empty"))),
+        Some(TextIn(Some(text))) => Ok(text),
         Some(TextIn(None)) => Err(Error::invalid(
             field,
             format!("`{field}` has no `text`; only texts can be ranked"),
@@ -228,6 +250,8 @@ struct Ranking<'a> {
     model: &'a str,
     usage: Usage,
     results: Vec<Ranked>,
+    /// Cohere's clients require it.
+    meta: Value,
 }
 
 #[derive(Serialize)]
@@ -261,19 +285,22 @@ fn write(head: &Head, scores: Vec<f64>, mut documents: Vec<String>, most: usize)
         model: head.model.as_str(),
         usage: Usage::of(head),
         results: ranked.collect(),
+        meta: json!({"tokens": {"input_tokens": head.prompt_tokens}}),
     };
     serde_json::to_vec(&ranking).expect("strings and numbers are JSON")
 }
 
-/// Scores `count` documents. A model for embeddings returns the query's vector before theirs; a
-/// cross-encoder returns only one logit for each.
-fn scores(vectors: &[Vec<f32>], count: usize) -> Vec<f64> {
-    match vectors {
-        [query, documents @ ..] if documents.len() == count => documents
-            .iter()
-            .map(|document| cosine(query, document))
-            .collect(),
-        logits => logits.iter().flatten().copied().map(sigmoid).collect(),
+/// Scores `count` documents. A model for embeddings returns the vectors of the queries before theirs: one for
+/// all, or one for each. A cross-encoder returns only one logit for each document.
+pub fn scores(vectors: &[Vec<f32>], count: usize) -> Vec<f64> {
+    match vectors.split_at(vectors.len().saturating_sub(count)) {
+        ([], logits) => logits.iter().flatten().copied().map(sigmoid).collect(),
+        (queries, documents) => {
+            let pairs = queries.iter().cycle().zip(documents);
+            pairs
+                .map(|(query, document)| cosine(query, document))
+                .collect()
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 //! client declines, and a later request can continue from any of them.
 
 mod completed;
+pub mod conversations;
 mod events;
 mod input;
 mod output;

@@ -1,5 +1,5 @@
-//! `POST /tokenize` and `POST /detokenize`, as vLLM has them: what a text or a conversation becomes
-//! for a model, and the way back.
+//! `POST /tokenize`, `POST /detokenize` and `GET /tokenizer_info`, as vLLM has them: what a text or a
+//! conversation becomes for a model, the way back, and what a client needs to write prompts itself.
 //!
 //! Nothing is computed by a worker, so these requests are not recorded. They count towards the
 //! limits of their key while they are prepared, like any other.
@@ -12,12 +12,12 @@ use izar_common::chat::Token;
 use izar_common::image::is_placeholder;
 use izar_gateway::body;
 use izar_gateway::dialect::Dialect;
-use izar_gateway::request::Taken;
+use izar_gateway::request::{Taken, query};
 use izar_inference::budget::Budget;
 use izar_inference::error::Error;
-use izar_inference::input::{Options, Prompt};
+use izar_inference::input::{Options, Prompt, Request};
 use izar_inference::memory::ENCODING_BYTES;
-use izar_inference::models::{Models, Served};
+use izar_inference::models::{self, Models, Served};
 use izar_inference::{Inference, admit};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -25,8 +25,7 @@ use serde_json::json;
 
 use super::Chat;
 use super::completions::Item;
-use super::embeddings::model;
-use crate::openapi::{Errors, Route, Shape, note};
+use crate::openapi::{Errors, Note, Route, Shape, note};
 
 #[derive(Debug, Deserialize, JsonSchema)]
 struct Tokenize {
@@ -41,10 +40,7 @@ struct Tokenize {
 /// What is to be tokenized.
 #[derive(Debug)]
 struct Asked {
-    model: String,
-    prompt: Prompt,
-    /// Those of a chat may set variables of its template.
-    options: Options,
+    request: Request,
     /// Adds the tokens that the model expects around every text. Chat templates write their own.
     special: bool,
     names: bool,
@@ -70,10 +66,12 @@ struct Detokenized {
     prompt: String,
 }
 
+const MODEL: &str = "The name of a model. A key with only one language model needs none.";
+
 /// Describes `POST /tokenize` for `/openapi.json`.
 pub fn to_tokens_documented(write_error: fn(&Error) -> Response<Body>) -> Route {
     let notes = [
-        note("model", "The name of a model.").required(),
+        note("model", MODEL),
         note("prompt", "A text."),
         note(
             "messages",
@@ -97,7 +95,7 @@ pub fn to_tokens_documented(write_error: fn(&Error) -> Response<Body>) -> Route 
 /// Describes `POST /detokenize` for `/openapi.json`.
 pub fn to_text_documented(write_error: fn(&Error) -> Response<Body>) -> Route {
     let notes = [
-        note("model", "The name of a model.").required(),
+        note("model", MODEL),
         note("tokens", "Token ids.").required(),
     ];
     let summary = "Converts tokens to text";
@@ -110,6 +108,16 @@ pub fn to_text_documented(write_error: fn(&Error) -> Response<Body>) -> Route {
         .answers(vec![json!({"prompt": "Hello"})], &[])
 }
 
+/// Describes `GET /tokenizer_info` for `/openapi.json`.
+pub fn info_documented(write_error: fn(&Error) -> Response<Body>) -> Route {
+    const QUERY: &[Note] = &[note("model", MODEL)];
+    let info = |text: Option<&str>| json!({"bos_token": text, "eos_token": text, "chat_template": text, "model_max_length": 2048});
+    let summary = "Shows a model's chat template and the tokens that begin and end a text";
+    Route::get("/tokenizer_info", summary, Errors::Run, write_error)
+        .query(QUERY)
+        .answers(vec![info(Some("…")), info(None)], &[])
+}
+
 /// What these routes may use.
 pub struct Handles {
     pub inference: Arc<Inference>,
@@ -120,27 +128,13 @@ pub struct Handles {
 /// Answers `POST /tokenize`.
 pub async fn tokenize(handles: Arc<Handles>, taken: Taken) -> Result<Response<Body>, Error> {
     let Asked {
-        model,
-        mut prompt,
-        mut options,
+        mut request,
         special,
         names,
     } = parse(&taken.body)?;
-    let served = handles.models.find(&taken.caller, &model)?;
-    let caller = &taken.caller;
-    let mut memory = handles.budget.open(&caller.tenant, &caller.key.id);
-    let images = admit::images::Reader {
-        inference: &handles.inference,
-        served: &served,
-        caller,
-    };
-    images.read(&mut prompt, &mut options, &mut memory).await?;
-    admit::fit_to_model(&served, &mut prompt, &mut options)?;
-    // Images are not tokenized, however much of the body they are.
-    let bytes = match &prompt {
-        Prompt::Chat(chat) if !chat.images.is_empty() => admit::prompt_bytes(&prompt),
-        _ => taken.body.len(),
-    };
+    request.model = named(&handles, &taken, Some(request.model))?;
+    let (served, prompt, _memory) = handles.inference.preview(&taken.caller, request).await?;
+    let bytes = admit::prompt_bytes(&prompt);
     let work = move || encode(&served, &prompt, special, names);
     prepare(&handles, &taken, bytes, work).await
 }
@@ -148,13 +142,40 @@ pub async fn tokenize(handles: Arc<Handles>, taken: Taken) -> Result<Response<Bo
 /// Answers `POST /detokenize`.
 pub async fn detokenize(handles: Arc<Handles>, taken: Taken) -> Result<Response<Body>, Error> {
     let asked: Detokenize = body::parse(&taken.body)?;
-    let served = handles.models.find(&taken.caller, &model(asked.model)?)?;
+    let served = handles
+        .models
+        .find(&taken.caller, &named(&handles, &taken, asked.model)?)?;
     let tokens = tokens(asked.tokens, served.vocabulary)?;
     let work = move || {
         let prompt = served.text.decode(&tokens);
         Ok(write(&Detokenized { prompt }))
     };
     prepare(&handles, &taken, taken.body.len(), work).await
+}
+
+/// Answers `GET /tokenizer_info`.
+pub async fn describe(handles: Arc<Handles>, taken: Taken) -> Result<Response<Body>, Error> {
+    #[derive(Deserialize)]
+    struct Wanted {
+        model: Option<String>,
+    }
+    let Wanted { model } = query(&taken.head.uri)?;
+    let served = handles
+        .models
+        .find(&taken.caller, &named(&handles, &taken, model)?)?;
+    let description = served.text.description();
+    Ok(super::json(write(&json!({
+        "bos_token": description.bos, "eos_token": description.eos, "chat_template": description.chat_template,
+        "model_max_length": served.context,
+    }))))
+}
+
+/// vLLM serves one model, so its clients often name none.
+fn named(handles: &Handles, taken: &Taken, model: Option<String>) -> Result<String, Error> {
+    match model.filter(|name| !name.is_empty()) {
+        Some(name) => Ok(name),
+        None => models::only_language_model(&handles.models.config(), &taken.caller),
+    }
 }
 
 /// Does the work on one of the threads for long prompts. Its memory depends on the `bytes` of its text.
@@ -182,22 +203,20 @@ fn parse(json: &[u8]) -> Result<Asked, Error> {
     let invalid = |message: &str| Err(Error::invalid("prompt", message));
     match (fields.prompt, fields.messages) {
         (Some(text), None) => Ok(Asked {
-            model: model(fields.model)?,
-            prompt: Prompt::Text(text),
-            options: Options::default(),
+            request: Request {
+                model: fields.model.unwrap_or_default(),
+                prompts: vec![Prompt::Text(text)],
+                prompt_field: "prompt",
+                options: Options::default(),
+            },
             special: fields.add_special_tokens.unwrap_or(true),
             names,
         }),
-        (None, Some(_)) => {
-            let mut chat = Chat.parse(json)?;
-            Ok(Asked {
-                model: chat.model,
-                prompt: chat.prompts.remove(0),
-                options: chat.options,
-                special: false,
-                names,
-            })
-        }
+        (None, Some(_)) => Ok(Asked {
+            request: Chat.parse(json)?,
+            special: false,
+            names,
+        }),
         (Some(_), Some(_)) => invalid("`prompt` and `messages` cannot be combined"),
         (None, None) => invalid("`prompt` or `messages` is required"),
     }

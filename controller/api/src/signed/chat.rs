@@ -12,7 +12,7 @@ use izar_common::image::Source;
 use izar_gateway::body;
 use izar_gateway::dialect::{Dialect, Proof};
 use izar_gateway::signature::Signature;
-use izar_inference::attached::Attached;
+use izar_inference::attached::{Attached, Medium};
 use izar_inference::cursor::Cursor;
 use izar_inference::error::Error;
 use izar_inference::generation::Piece;
@@ -162,7 +162,7 @@ fn messages(
     attached: &mut Attached,
 ) -> Result<(&'static str, Vec<Message>), Error> {
     // Images come before their text, where most models saw them in training.
-    let mut say = |role: Role, text: String, images: Vec<String>, path: &str, is_needed: bool| {
+    let mut say = |role: Role, text: String, images: Vec<String>, path: &str| {
         let mut message = Message::new(role, "");
         for (at, image) in images.into_iter().enumerate() {
             let field = format!("{path}[{at}]");
@@ -170,14 +170,11 @@ fn messages(
                 true => Ok(Source::File(image)),
                 false => images::inline(&field, &image),
             };
-            attached.add(&mut message, field, source, is_needed);
+            attached.add(&mut message, field, Medium::Image, source);
         }
         message.content = text;
         message
     };
-    let newest = messages
-        .as_ref()
-        .and_then(|all| all.iter().rposition(|message| message.role == "user"));
     let read = |(at, message): (usize, MessageIn)| {
         let role = match message.role.as_str() {
             "system" => Role::System,
@@ -193,19 +190,12 @@ fn messages(
             message.images.unwrap_or_default(),
             format!("messages[{at}].images"),
         );
-        Ok(say(
-            role,
-            message.content,
-            images,
-            &path,
-            Some(at) == newest,
-        ))
+        Ok(say(role, message.content, images, &path))
     };
     match (prompt, messages) {
-        (Some(text), None) if !text.is_empty() || !images.is_empty() => Ok((
-            "prompt",
-            vec![say(Role::User, text, images, "images", true)],
-        )),
+        (Some(text), None) if !text.is_empty() || !images.is_empty() => {
+            Ok(("prompt", vec![say(Role::User, text, images, "images")]))
+        }
         (None, Some(_)) if !images.is_empty() => Err(Error::invalid(
             "images",
             "`images` belongs to `prompt`; each of `messages` has its own `images`",

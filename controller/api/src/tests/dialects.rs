@@ -4,6 +4,7 @@ use bytes::BytesMut;
 use izar_common::chat::{Finish, Usage};
 use izar_config::limits::Limits;
 use izar_gateway::dialect::Dialect;
+use izar_gateway::response::EVENT_STREAM;
 use izar_inference::generation::Piece;
 use izar_inference::output::{Ending, EventIds, Head};
 use izar_text::reply::Kind;
@@ -70,7 +71,11 @@ fn rest(dialect: &dyn Dialect, had: u32) -> String {
 
 #[test]
 fn a_stream_goes_on_after_any_event_as_if_it_had_never_stopped() {
-    for dialect in DIALECTS {
+    // Ollama's lines have their ids in a field.
+    for dialect in DIALECTS
+        .iter()
+        .filter(|it| it.stream_type() == EVENT_STREAM)
+    {
         let all = rest(*dialect, 0);
         for had in 1..=8 {
             let line = format!("-{had}\n");

@@ -208,7 +208,8 @@ fn text(field: Field<'_>, path: &str) -> Result<String, String> {
             let parts: Vec<Part> = serde_json::from_str(json).map_err(|_| {
                 format!("`{path}` has parts that are not text; only text can be trained")
             })?;
-            Ok(parts.into_iter().map(|part| part.text).collect())
+            let texts: Vec<_> = parts.into_iter().map(|part| part.text).collect();
+            Ok(texts.join("\n"))
         }
         _ => parse(field, path),
     }

@@ -1,12 +1,12 @@
-//! Rewrites what a model's prompt has no place for: late system messages, the format of an answer
-//! that may also call tools, and a suffix. Pure.
+//! Rewrites what a model's prompt has no place for: late system messages, several messages of one role in a
+//! row, the format of an answer that may also call tools, and a suffix. Pure.
 
 use izar_common::chat::{Conversation, Grammar, Message, Role, ToolChoice};
 use izar_text::Text;
 
-use crate::attached::prepend;
 use crate::error::Error;
 use crate::input::{Options, Prompt};
+use crate::parts::{self, prepend};
 
 /// Follows the result of a tool, if the final answer has a format.
 const REMINDER: &str = "If this answers the question, reply only with the final JSON.";
@@ -15,12 +15,27 @@ const BLANK_LINE: &str = "\n\n";
 
 /// Adapts a conversation to a model.
 pub fn chat(text: &Text, chat: &mut Conversation, options: &Options) {
+    // Some templates keep only the last of several system messages.
+    merge_runs(&mut chat.messages, is_system, text.part_separator());
     if !text.places_late_system() {
         chat.messages = without_late_system(std::mem::take(&mut chat.messages));
     }
     let may_call = !chat.tools.is_empty() && options.tool_choice == ToolChoice::Auto;
     if may_call && !chat.continues && !text.shows_format() {
         describe_format(chat, text.learned_tools());
+    }
+}
+
+/// Joins a user's messages that follow each other, if the model's template would refuse them.
+pub fn alternate(text: &Text, chat: &mut Conversation) {
+    let is_user = |message: &Message| message.role == Role::User;
+    let has_run = chat
+        .messages
+        .windows(2)
+        .any(|pair| pair.iter().all(is_user));
+    let two = || Conversation::from(vec![Message::new(Role::User, "a"); 2]);
+    if has_run && text.encode_chat(&two()).is_err() {
+        merge_runs(&mut chat.messages, is_user, text.part_separator());
     }
 }
 
@@ -48,12 +63,25 @@ pub fn infill(text: &Text, prompt: &mut Prompt, options: &mut Options) -> Result
     Ok(())
 }
 
+fn is_system(message: &Message) -> bool {
+    matches!(message.role, Role::System | Role::Developer)
+}
+
+fn merge_runs(messages: &mut Vec<Message>, is_joined: impl Fn(&Message) -> bool, separator: &str) {
+    messages.dedup_by(|next, kept| {
+        let is_run = is_joined(kept) && is_joined(next);
+        if is_run {
+            parts::put(kept, parts::take(next), separator);
+        }
+        is_run
+    });
+}
+
 /// Joins each system message after the leading ones to the user's message or tool result beside it.
 ///
 /// It becomes a user's message of its own only if there is none: many templates refuse two in a row,
 /// and drop all thinking before the last one, which would change the cached prefix.
 fn without_late_system(messages: Vec<Message>) -> Vec<Message> {
-    let is_system = |message: &Message| matches!(message.role, Role::System | Role::Developer);
     let is_input = |message: &Message| matches!(message.role, Role::User | Role::Tool);
     let mut kept: Vec<Message> = Vec::with_capacity(messages.len());
     // The last message holds nothing but system text.
@@ -64,7 +92,7 @@ fn without_late_system(messages: Vec<Message>) -> Vec<Message> {
                 if message.content.is_empty() {
                     continue;
                 }
-                let text = message.parts().join(BLANK_LINE);
+                let text = message.content;
                 if is_input(last) {
                     append(last, &text);
                 } else {

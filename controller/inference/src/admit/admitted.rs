@@ -7,6 +7,7 @@ use izar_common::id::{DeploymentId, Hash, ItemId, KeyId};
 use izar_state::filter::{Category, Verdict};
 use izar_state::sites::Replication;
 use izar_state::turns::{Outcome, Turn};
+use izar_text::Special;
 use izar_text::reply::Reader;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -74,6 +75,7 @@ pub struct Delivery {
     /// Where the client is in the stream: at its beginning, or where another controller left it.
     pub(crate) cursor: Cursor,
     pub(crate) stops: Vec<String>,
+    pub(crate) special: Special,
     /// The answer continues the text of the prompt.
     pub(crate) continues: bool,
     /// The prompt, if the client wants it repeated before the answer.
@@ -136,6 +138,7 @@ impl Admitted {
                 stream: false,
                 cursor: Cursor::begin(ctx.turn, Seal::default(), 1),
                 stops: Vec::new(),
+                special: Special::None,
                 continues: false,
                 echo: None,
                 reader: None,

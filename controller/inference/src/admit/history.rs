@@ -1,10 +1,9 @@
 //! Puts the earlier turns of a stored conversation before a request's own messages.
 //!
 //! If they do not all fit into the model's context, the system message stays, and whole turns are
-//! left out, oldest first. They remain stored.
+//! left out, oldest first, unless the client forbids that. They remain stored.
 
 use std::collections::HashSet;
-use std::sync::Arc;
 
 use izar_common::chat::{Conversation, Message, Role};
 use izar_common::id::{ContextId, TurnId};
@@ -15,19 +14,16 @@ use izar_state::command::Rejection;
 use izar_state::conversations::{Exchange, Link};
 use izar_state::turns::Outcome;
 
-use super::Query;
 use super::images::{self, attachments, pixel_bytes};
-use super::tokenize::{chat_bytes, tokenize};
+use super::tokenize::chat_bytes;
+use super::{Query, trim};
+use crate::Inference;
 use crate::auth::Caller;
 use crate::contexts::{Past, Pending};
 use crate::error::Error;
-use crate::input::{Prompt, Store};
+use crate::input::{Overflow, Prompt, Store};
 use crate::memory::Charge;
 use crate::models::Served;
-use crate::{Inference, attached};
-
-/// More tokens than a chat template adds by itself, such as for a default system message.
-const TEMPLATE_TOKENS: usize = 1024;
 
 /// The most that a client can have stored in one turn. With the answer, it must fit into a command.
 pub const TURN_BYTES: usize = 1 << 20;
@@ -64,13 +60,14 @@ pub async fn recall(
         link,
         messages: own.messages.clone(),
         head: None,
+        is_entry: matches!(store, Store::Conversation(_)),
     });
 
     let mut reading = memory.another();
     let mut past = inference.contexts.read(&earlier, &mut reading).await?;
     if served.text.vision().is_none() {
         for message in past.iter_mut().flat_map(|past| &mut past.messages) {
-            attached::omit(message, &mut query.options.omitted);
+            images::omit_all(served, message, &mut query.options.omitted);
         }
     }
     if !past.is_empty() || !query.options.references.is_empty() {
@@ -95,6 +92,7 @@ pub async fn recent(
     count: usize,
 ) -> Result<Vec<Message>, Error> {
     let (Store::Continue(ContextId(known))
+    | Store::Conversation(known)
     | Store::Branch {
         parent: Some(known),
         ..
@@ -106,8 +104,11 @@ pub async fn recent(
     let earlier = match store {
         Store::Branch { parent, .. } => ancestry(inference.contexts.tree(caller, known)?, parent),
         _ => {
+            let chain = match store {
+                Store::Conversation(_) => inference.contexts.entry_exchanges(caller, known).await?,
+                _ => inference.contexts.chain(caller, ContextId(known))?,
+            };
             // A repeated turn is stored already.
-            let chain = inference.contexts.chain(caller, ContextId(known))?;
             Vec::from_iter(chain.into_iter().take_while(|one| one.turn != turn))
         }
     };
@@ -157,15 +158,21 @@ async fn find(
             parent: Some(parent),
             ..
         } => inference.contexts.tree(caller, parent)?,
+        Store::Conversation(id) => Box::pin(inference.contexts.entry_exchanges(caller, id)).await?,
         _ => Vec::new(),
     };
 
     let context = chain
         .first()
         .map_or(ContextId(turn), |first| first.link.context);
+    let is_conversation = matches!(store, Store::Conversation(_));
     let (parent, branches, keep) = match store {
         Store::Branch { parent, keep } => (parent, true, keep),
-        _ => (chain.last().map(|head| head.turn), false, Some(true)),
+        _ => (
+            chain.last().map(|head| head.turn),
+            is_conversation,
+            Some(true),
+        ),
     };
     let can_keep = || {
         // The rest is for clients that have asked for storage.
@@ -196,10 +203,13 @@ async fn find(
         },
         false => recorded_link(inference, query)?,
     };
-    Ok((
-        link,
-        ancestry(chain, link.map_or(parent, |link| link.parent)),
-    ))
+    let parent = link.map_or(parent, |link| link.parent);
+    if is_conversation {
+        // Turns that ran at the same time have the same parent, and all of them count.
+        let last = chain.iter().position(|one| Some(one.turn) == parent);
+        return Ok((link, chain[..=last.ok_or(Error::UnknownContext)?].to_vec()));
+    }
+    Ok((link, ancestry(chain, parent)))
 }
 
 /// A request in the background was checked when it was accepted.
@@ -291,23 +301,20 @@ async fn fit(
     own: &Conversation,
     memory: &Charge,
 ) -> Result<Conversation, Error> {
-    let context = u64::from(served.context);
-    let answer = query
-        .options
-        .max_tokens
-        .unwrap_or(context / 4)
-        .min(context / 2);
-    let room = (context - answer) as usize;
-
+    let room = trim::room(served, query);
     let system = match query.options.store {
-        Some(Store::Branch { .. }) => System::All,
+        Some(Store::Branch { .. } | Store::Conversation(_)) => System::All,
         _ => System::Latest,
     };
-    let mut cuts = cuts(past, &own.messages);
+    let mut cuts = match query.options.overflow {
+        Overflow::Refuse => vec![0],
+        Overflow::TrimStored | Overflow::TrimAll => cuts(past, &own.messages),
+    };
     let reader = images::Reader {
         inference,
         served,
         caller: &query.caller,
+        pixels: query.options.pixels,
     };
     let (needed, mut copies) = (past.len() - cuts[cuts.len() - 1], memory.another());
     let earlier = Box::pin(reader.read_past(past, needed, &own.images, room, &mut copies)).await?;
@@ -325,27 +332,8 @@ async fn fit(
         }
     };
 
-    // A token has at least one byte, so most conversations fit without counting.
-    let whole = candidate(0);
-    if whole.images.is_empty() && chat_bytes(&whole) + TEMPLATE_TOKENS <= room {
-        return Ok(whole);
-    }
-    // The turns exist three times meanwhile: as they were read, joined, and in the candidate.
-    copies.grow(3 * chat_bytes(&whole))?;
-
-    // A binary search for the number of turns to skip, which tries 0 first.
-    let (mut low, mut high, mut skipped) = (0, cuts.len() - 1, 0);
-    while low < high {
-        let prompt = Arc::new(Prompt::Chat(candidate(skipped)));
-        let (field, key) = (query.prompt_field, &query.caller.key.id);
-        match tokenize(inference, served, &prompt, field, room, key, memory).await {
-            Ok(tokens) if tokens.len() <= room => high = skipped,
-            Ok(_) | Err(Error::PromptTooLong { .. }) => low = skipped + 1,
-            Err(error) => return Err(error),
-        }
-        skipped = low.midpoint(high);
-    }
-    Ok(candidate(low))
+    let skipped = trim::fewest(inference, served, query, cuts.len() - 1, candidate, memory).await?;
+    Ok(candidate(skipped))
 }
 
 /// The numbers of turns that can be left out without separating a tool's result from its call.

@@ -7,14 +7,18 @@ use izar_common::chat::{Conversation, Message, Role};
 use izar_common::id::{Hash, ItemId};
 use izar_common::image::{Attachment, Image, JOB_BYTES, Source};
 use izar_state::items::{Item, Kind};
+use izar_text::Processor;
 
+use crate::attached::Reason;
 use crate::auth::Caller;
 use crate::contexts::Past;
 use crate::error::Error;
-use crate::input::{Options, Prompt};
+use crate::input::{Options, Pixels, Prompt};
 pub use crate::items::item_id;
 use crate::memory::Charge;
 use crate::models::Served;
+use crate::omitted::Omitted;
+use crate::parts::{self, Part};
 use crate::{Inference, attached, decoded, evidence};
 
 /// The most images in a prompt. Each may need a process, and has its digest in the turn's record.
@@ -26,6 +30,7 @@ pub struct Reader<'a> {
     pub inference: &'a Inference,
     pub served: &'a Served,
     pub caller: &'a Caller,
+    pub pixels: Pixels,
 }
 
 /// What the record of a turn says about the images in its request.
@@ -70,7 +75,7 @@ impl Reader<'_> {
         'turns: for turn in past.iter().rev() {
             let mut images = Vec::new();
             for attachment in attachments(&turn.messages) {
-                let item = self.find(attachment, |_| true).await;
+                let item = find(self.inference, self.caller, attachment, |_| true).await;
                 // It may still be on its way from the other site.
                 let item = item.map_err(|_| Error::MissingText)?;
                 let image = match self.of_item(&attachment.field, &item, memory).await {
@@ -97,14 +102,16 @@ impl Reader<'_> {
     }
 
     fn omit(self, chat: &mut Conversation, options: &mut Options) -> Result<(), Error> {
-        let is_needed = |image: &&Attachment| options.attached.is_needed(image);
-        if let Some(image) = attachments(&chat.messages).find(is_needed) {
-            let name = self.served.name();
-            let detail = format!("it is an image, and the model `{name}` reads only text");
-            return Err(Error::unsupported(&image.field, &detail));
-        }
-        for message in &mut chat.messages {
-            attached::omit(message, &mut options.omitted);
+        for (is_needed, message) in attached::needed(&chat.messages)
+            .into_iter()
+            .zip(&mut chat.messages)
+        {
+            if let Some(image) = message.attachments.first().filter(|_| is_needed) {
+                let name = self.served.name();
+                let detail = format!("it is an image, and the model `{name}` reads only text");
+                return Err(Error::unsupported(&image.field, &detail));
+            }
+            omit_all(self.served, message, &mut options.omitted);
         }
         Ok(())
     }
@@ -112,29 +119,66 @@ impl Reader<'_> {
     async fn read_all(
         self,
         chat: &mut Conversation,
-        options: &Options,
+        options: &mut Options,
         memory: &mut Charge,
     ) -> Result<Seen, Error> {
-        options.attached.check()?;
         check_places(&chat.messages)?;
 
         let mut seen = Seen::default();
-        for attachment in attachments(&chat.messages) {
-            let field = &attachment.field;
-            let (digest, image) = match &attachment.source {
-                Source::Data(file) => self.of_data(field, file, memory).await?,
-                Source::File(_) => {
-                    let is_upload = |kind: &Kind| matches!(kind, Kind::File { .. });
-                    let item = self.find(attachment, is_upload).await?;
-                    seen.uploads.insert(item.id);
-                    (digest(&item)?, self.of_item(field, &item, memory).await?)
-                }
-            };
-            seen.digests.push(digest);
-            chat.images.push(image);
-            check_bytes(field, &chat.images)?;
+        for (is_needed, message) in attached::needed(&chat.messages)
+            .into_iter()
+            .zip(&mut chat.messages)
+        {
+            let mut notes = Vec::new();
+            for attachment in &message.attachments {
+                let read = async {
+                    options.attached.check(attachment)?;
+                    self.read_one(attachment, &mut seen, memory).await
+                };
+                notes.push(match read.await {
+                    Err(Error::Invalid { .. }) if !is_needed => Some(attached::omit(
+                        attachment,
+                        "image",
+                        Reason::Unreadable,
+                        &mut options.omitted,
+                    )),
+                    image => {
+                        chat.images.push(image?);
+                        check_bytes(&attachment.field, &chat.images)?;
+                        None
+                    }
+                });
+            }
+            let mut notes = notes.into_iter();
+            parts::replace(message, self.served.text.part_separator(), |_| {
+                notes.next()?
+            });
+            if let Some(processor @ Processor::DeepSeekOcr2(_)) = self.served.text.vision() {
+                drop_markers(message, processor.marker());
+            }
         }
         Ok(seen)
+    }
+
+    async fn read_one(
+        self,
+        attachment: &Attachment,
+        seen: &mut Seen,
+        memory: &mut Charge,
+    ) -> Result<Image, Error> {
+        let field = &attachment.field;
+        let (digest, image) = match &attachment.source {
+            Source::Data(file) => self.of_data(field, file, memory).await?,
+            Source::File(_) => {
+                let is_upload = |kind: &Kind| matches!(kind, Kind::File { .. });
+                let item = find(self.inference, self.caller, attachment, is_upload).await?;
+                let image = self.of_item(field, &item, memory).await?;
+                seen.uploads.insert(item.id);
+                (digest(&item)?, image)
+            }
+        };
+        seen.digests.push(digest);
+        Ok(image)
     }
 
     async fn of_data(
@@ -148,7 +192,7 @@ impl Reader<'_> {
         let file = std::future::ready(Ok(file));
         let image = decoded::image(
             inference,
-            self.served,
+            (self.served, self.pixels),
             tenant,
             (field, digest),
             file,
@@ -166,7 +210,7 @@ impl Reader<'_> {
         let named = (field, digest(item)?);
         decoded::image(
             self.inference,
-            self.served,
+            (self.served, self.pixels),
             &item.tenant,
             named,
             file,
@@ -174,30 +218,53 @@ impl Reader<'_> {
         )
         .await
     }
+}
 
-    async fn find(
-        self,
-        attachment: &Attachment,
-        is_wanted: fn(&Kind) -> bool,
-    ) -> Result<Item, Error> {
-        let project = &self.caller.project.id;
-        let find = || {
-            self.inference
-                .items
-                .find(project, item_id(attachment)?, is_wanted)
-                .ok()
-        };
-        if let Some(item) = find() {
-            return Ok(item);
-        }
-        // Another controller may have stored it a moment ago.
-        self.inference.raft.read_index().await?;
-        find().ok_or_else(|| {
-            let field = &attachment.field;
-            let message = format!("`{field}`: this project has no file with this id");
-            Error::invalid(field, message)
-        })
+/// Finds the stored file that an attachment names.
+pub(super) async fn find(
+    inference: &Inference,
+    caller: &Caller,
+    attachment: &Attachment,
+    is_wanted: fn(&Kind) -> bool,
+) -> Result<Item, Error> {
+    let project = &caller.project.id;
+    let find = || {
+        inference
+            .items
+            .find(project, item_id(attachment)?, is_wanted)
+            .ok()
+    };
+    if let Some(item) = find() {
+        return Ok(item);
     }
+    // Another controller may have stored it a moment ago.
+    inference.raft.read_index().await?;
+    find().ok_or_else(|| {
+        let field = &attachment.field;
+        let message = format!("`{field}`: this project has no file with this id");
+        Error::invalid(field, message)
+    })
+}
+
+/// Replaces each image of a message by a note, for a model that reads only text.
+pub(super) fn omit_all(served: &Served, message: &mut Message, omitted: &mut Omitted) {
+    parts::replace(message, served.text.part_separator(), |image| {
+        Some(attached::omit(image, "image", Reason::Unsupported, omitted))
+    });
+}
+
+/// The vendor's prompts for OCR name each image by its marker. The template writes that already.
+fn drop_markers(message: &mut Message, marker: &str) {
+    let mut left = message.attachments.len();
+    let mut all = parts::take(message);
+    for part in &mut all {
+        if let Part::Text(text) = part {
+            let count = text.matches(marker).count().min(left);
+            *text = text.replacen(marker, "", count);
+            left -= count;
+        }
+    }
+    parts::put(message, all, "");
 }
 
 /// The attachments of all messages, in order.

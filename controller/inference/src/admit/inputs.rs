@@ -25,12 +25,13 @@ pub const INPUT_TOKENS: usize = 300_000;
 pub struct Inputs {
     /// The model's name as the client wrote it.
     pub model: String,
-    /// For rankings, the first text is the query, and the others are documents.
     pub wanted: Wanted,
+    /// How many of the first texts are the queries of a ranking: one for all documents, or one for each.
+    pub queries: usize,
     /// Texts or tokens, at most [`chat::INPUTS`]. None is empty.
     pub texts: Vec<Prompt>,
     /// Returns the field that holds an input, for errors.
-    pub field: fn(usize) -> String,
+    pub field: Box<dyn Fn(usize) -> String + Send + Sync>,
     /// Longer inputs are cut instead of refused. Those of rankings always are.
     pub cut: Option<Cut>,
     pub shares: Shares,
@@ -66,6 +67,8 @@ pub struct Shares {
 pub enum Cut {
     /// As many as the model can read.
     Context,
+    /// The same, and each cut is named as an omission, because the client may not expect it.
+    Noted,
     Tokens(u32),
 }
 
@@ -90,7 +93,7 @@ impl Inference {
         &self,
         ctx: RequestContext,
         caller: Caller,
-        inputs: Inputs,
+        mut inputs: Inputs,
         asked: Asked,
     ) -> Result<Box<Admitted>, Error> {
         let key = &caller.key.id;
@@ -107,6 +110,9 @@ impl Inference {
         };
         check_dimensions(inputs.dimensions, dimensions)?;
         check_cut(inputs.cut, served.context)?;
+        if served.truncates_inputs {
+            inputs.cut.get_or_insert(Cut::Noted);
+        }
 
         let mut memory = self.budget.open(&caller.tenant, key);
         let bytes = bytes_to_encode(&served, &inputs)?;
@@ -169,7 +175,7 @@ impl Inputs {
             Prompting::None => return Ok(""),
             Prompting::Named { field, name } if !prompts.named.is_empty() => (*field, name),
             _ if self.wanted != Wanted::Rankings => return Ok(&prompts.default),
-            _ if at == 0 => return Ok(prompts.query()),
+            _ if at < self.queries => return Ok(prompts.query()),
             _ => return Ok(prompts.document()),
         };
         // The other names are those of Cohere's and NVIDIA's clients.
@@ -199,7 +205,7 @@ impl Inputs {
 fn bytes_to_encode(served: &Served, inputs: &Inputs) -> Result<usize, Error> {
     let prompts = served.text.prompts();
     let instruction = inputs.instruction().map_or(0, str::len);
-    let mut each = inputs.prefix(prompts, 1)?.len();
+    let mut each = inputs.prefix(prompts, inputs.queries)?.len();
     if let Some(template) = &prompts.pair_template {
         each += template.len() + instruction + inputs.texts.first().map_or(0, prompt_bytes);
     }
@@ -208,71 +214,73 @@ fn bytes_to_encode(served: &Served, inputs: &Inputs) -> Result<usize, Error> {
     Ok(inputs.texts.iter().map(prompt_bytes).sum::<usize>() + instruction + repeated)
 }
 
-/// Prepares the query that a cross-encoder reads with each document, in pairs of `room` tokens.
+/// Prepares a query that a cross-encoder reads with documents, in pairs of `room` tokens.
 fn query<'a>(
     served: &'a Served,
     inputs: &'a Inputs,
+    (at, text): (usize, &'a str),
     room: usize,
-) -> Result<Option<Query<'a>>, Error> {
-    let Some(Prompt::Text(text)) = inputs
-        .texts
-        .first()
-        .filter(|_| served.text.is_cross_encoder())
-    else {
-        return Ok(None);
-    };
+) -> Result<Query<'a>, Error> {
     let query = served.text.query(
         text,
         inputs.shares.query.unwrap_or(usize::MAX),
         inputs.instruction(),
     );
-    let query = query.map_err(|error| unreadable(served, (inputs.field)(0), error))?;
+    let query = query.map_err(|error| unreadable(served, (inputs.field)(at), error))?;
     let least = query.least_tokens();
     if least > served.context as usize {
-        let field = inputs.instruction().map_or("query", |_| "instruction");
-        return Err(too_long(field.to_owned(), served.context));
+        let field = inputs
+            .instruction()
+            .map_or_else(|| (inputs.field)(at), |_| "instruction".to_owned());
+        return Err(too_long(field, served.context));
     }
     if least > room {
         let message = format!("`truncate_prompt_tokens` must be at least {least} for this model");
         return Err(Error::invalid("truncate_prompt_tokens", message));
     }
-    Ok(Some(query))
+    Ok(query)
 }
 
 /// Turns the inputs into tokens. Returns all of them, the length of each input, and the cuts that the
 /// client did not ask for.
 fn encode(served: &Served, inputs: Inputs) -> Result<(Vec<Token>, Vec<u32>, Omitted), Error> {
     let context = served.context as usize;
-    let cut = inputs.cut.map(|cut| match cut {
-        Cut::Context => context,
-        Cut::Tokens(most) => most as usize,
-    });
+    let cut = match inputs.cut {
+        Some(Cut::Context) => Some(context),
+        Some(Cut::Tokens(most)) => Some(most as usize),
+        Some(Cut::Noted) | None => None,
+    };
     let (mut all, mut lengths) = (Vec::new(), Vec::with_capacity(inputs.texts.len()));
     let mut omitted = Omitted::default();
     let room = cut.unwrap_or(context);
-    let query = query(served, &inputs, room)?;
+    let mut queries = Vec::new();
+    for (at, input) in inputs.texts[..inputs.queries].iter().enumerate() {
+        if let Prompt::Text(text) = input
+            && served.text.is_cross_encoder()
+        {
+            queries.push(query(served, &inputs, (at, text), room)?);
+        }
+    }
 
-    for (at, input) in inputs
-        .texts
-        .iter()
-        .enumerate()
-        .skip(usize::from(query.is_some()))
-    {
+    for (at, input) in inputs.texts.iter().enumerate().skip(queries.len()) {
+        let query = queries.get(at - queries.len()).or(queries.first());
         let field = || (inputs.field)(at);
-        let share = if at == 0 {
+        let share = if at < inputs.queries {
             inputs.shares.query
         } else {
             inputs.shares.document
         };
         let prefix = inputs.prefix(served.text.prompts(), at)?;
         let alone = |cut| encode_one(served, prefix, input, cut, &field);
-        let (tokens, is_cut) = match (&query, input) {
+        let (tokens, is_cut) = match (query, input) {
             (Some(query), Prompt::Text(document)) => {
                 let pair = query.pair(document, share.unwrap_or(usize::MAX), room);
                 let pair = pair.map_err(|error| unreadable(served, field(), error))?;
                 (pair.tokens, pair.is_cut)
             }
-            _ if inputs.wanted != Wanted::Rankings => (alone(cut)?, false),
+            _ if inputs.wanted != Wanted::Rankings && inputs.cut != Some(Cut::Noted) => {
+                (alone(cut)?, false)
+            }
             _ => {
                 let around = || served.text.encode(prefix).map_or(0, |tokens| tokens.len());
                 match alone(Some(

@@ -1,14 +1,15 @@
-//! `bad_words`: the sequences of tokens that would write a word.
+//! Finds the tokens behind the words that a client sends: `bad_words` and stop strings.
 //!
-//! As in vLLM (`SamplingParams.update_from_tokenizer`), each word is encoded at the beginning of a
+//! As in vLLM (`SamplingParams.update_from_tokenizer`), each bad word is encoded at the beginning of a
 //! text and after a space. vLLM drops the second form if it has more or fewer tokens, and so allows
 //! many words in the middle of a sentence; here, both forms always count. A word that the model
 //! spells with other tokens is not noticed.
 
 use izar_common::chat::Token;
-use izar_text::Text;
+use izar_text::{Special, Text};
 
 use crate::error::Error;
+use crate::input::Options;
 
 /// Returns the sequences of tokens that an answer must not contain.
 pub fn sequences(text: &Text, words: &[String]) -> Result<Vec<Vec<Token>>, Error> {
@@ -28,6 +29,19 @@ pub fn sequences(text: &Text, words: &[String]) -> Result<Vec<Vec<Token>>, Error
     }
     all.retain(|sequence: &Vec<Token>| !sequence.is_empty());
     Ok(all)
+}
+
+/// The special tokens that an answer shows. A stop string can only match those that it names if they are shown.
+pub fn special(text: &Text, options: &Options) -> Special {
+    if options.shows_special {
+        return Special::All;
+    }
+    let named = options
+        .stops
+        .iter()
+        .filter_map(|stop| text.encode_part(stop).ok());
+    let is_hidden = |token: &Token| text.token_bytes(*token).is_empty();
+    Special::Only(named.flatten().filter(is_hidden).collect())
 }
 
 #[cfg(test)]

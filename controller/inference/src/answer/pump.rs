@@ -716,6 +716,7 @@ impl<'a> Pump<'a> {
 fn settings(request: &Admitted) -> Settings {
     Settings {
         stops: request.delivery.stops.clone(),
+        special: request.delivery.special.clone(),
         include_stop: request.work.sampling.include_stop,
         min_tokens: request.work.sampling.min_tokens,
         prompt_tokens: request.work.prompt.len() as u32,

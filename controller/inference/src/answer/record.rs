@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use izar_common::id::TurnId;
+use izar_consensus::raft::Unavailable;
 use izar_consensus::raft::room::SMALL_BYTES;
 use izar_state::base::text::TextId;
 use izar_state::command::{Command, Rejection, Reply};
@@ -96,16 +97,7 @@ pub(super) async fn record_begin(
         },
     };
     let begun = Instant::now();
-    let mut asks = 0..ASKS;
-    let reply = loop {
-        match inference.raft.propose(command.clone()).await {
-            Ok(Reply::Rejected(Rejection::Quota(Exceeded::Share(need))))
-                if asks.next().is_some()
-                    && Box::pin(inference.sites.ask_for_rights(&need)).await => {}
-            reply => break reply,
-        }
-    };
-    match reply {
+    match propose_opening(inference, command).await {
         Ok(Reply::Done) => {
             inference.metrics.commit_seconds.observe(begun.elapsed());
             // The commit has brought this controller up to date.
@@ -128,6 +120,22 @@ pub(super) async fn record_begin(
         // It may still be committed after we have stopped waiting.
         Err(unavailable) => {
             note_begin(inference, request, opening, &unavailable.reason, true).await
+        }
+    }
+}
+
+/// Proposes to open a turn, and asks the other site for more quota if this one has too little.
+pub(crate) async fn propose_opening(
+    inference: &Inference,
+    command: Command,
+) -> Result<Reply, Unavailable> {
+    let mut asks = 0..ASKS;
+    loop {
+        match inference.raft.propose(command.clone()).await {
+            Ok(Reply::Rejected(Rejection::Quota(Exceeded::Share(need))))
+                if asks.next().is_some()
+                    && Box::pin(inference.sites.ask_for_rights(&need)).await => {}
+            reply => return reply,
         }
     }
 }
@@ -339,35 +347,26 @@ pub(super) async fn append(
 
 /// Records how a turn ended, however long that takes. Without a quorum the end is noted on the
 /// local disk and recorded later, by the next process if need be.
-pub(super) async fn record_end(inference: &Inference, request: &Admitted, outcome: Outcome) {
-    if inference.provisional.holds(request.ctx.turn) {
-        return inference.provisional.end(request.ctx.turn, outcome).await;
+pub(crate) async fn record_end(inference: &Inference, turn: TurnId, outcome: Outcome) {
+    if inference.provisional.holds(turn) {
+        return inference.provisional.end(turn, outcome).await;
     }
     let mut pause = FIRST_RECORD_PAUSE;
-    while !try_record_end(inference, request, &outcome).await {
-        if inference
-            .provisional
-            .take_end(request.ctx.turn, outcome.clone())
-            .await
-        {
+    while !try_record_end(inference, turn, &outcome).await {
+        if inference.provisional.take_end(turn, outcome.clone()).await {
             return;
         }
         tokio::select! {
             () = tokio::time::sleep(pause) => pause = (2 * pause).min(MAX_RECORD_PAUSE),
             () = inference.kill.cancelled() => {
-                return log::warn!(turn:% = request.ctx.turn; "stopped before the end of a turn was recorded");
+                return log::warn!(turn:%; "stopped before the end of a turn was recorded");
             }
         }
     }
 }
 
 /// Tries once to record the end of a turn. Returns false if there was no quorum.
-pub(super) async fn try_record_end(
-    inference: &Inference,
-    request: &Admitted,
-    outcome: &Outcome,
-) -> bool {
-    let turn = request.ctx.turn;
+pub(super) async fn try_record_end(inference: &Inference, turn: TurnId, outcome: &Outcome) -> bool {
     match inference
         .raft
         .propose(Command::CloseTurn {

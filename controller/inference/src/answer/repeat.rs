@@ -198,7 +198,7 @@ pub(super) async fn settle(inference: &Inference, request: &Admitted, outcome: O
         .propose(Command::ResumeTurn { turn, key, origin })
         .await
     {
-        Ok(Reply::Done) => record_end(inference, request, outcome).await,
+        Ok(Reply::Done) => record_end(inference, request.ctx.turn, outcome).await,
         Ok(Reply::Rejected(rejection)) => {
             log::debug!(turn:%, rejection:%; "a turn was deleted while its answer was read")
         }

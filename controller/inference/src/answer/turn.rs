@@ -298,7 +298,7 @@ impl Turn {
                 inference.metrics.turns.with(&[name]).add(1);
                 count_hits(&inference, &request, &totals.course.hits);
                 if !is_recorded {
-                    record::record_end(&inference, &request, outcome).await;
+                    record::record_end(&inference, request.ctx.turn, outcome).await;
                 }
             }
             Recorder::Elsewhere => repeat::settle(&inference, &request, outcome).await,
@@ -345,7 +345,7 @@ impl Turn {
         }
         records
             && is_awaited(inference, request, ended, is_stored)
-            && record::try_record_end(inference, request, &ended.outcome(totals)).await
+            && record::try_record_end(inference, request.ctx.turn, &ended.outcome(totals)).await
     }
 
     /// Waits until the other site has a finished turn, if that is wanted.

@@ -75,6 +75,7 @@ impl Answer {
         thread_local!(static TEXT: Arc<Text> = Arc::new(Text::new(&Bundle::echo()).unwrap()));
         let settings = Settings {
             stops: self.stops.clone(),
+            special: Default::default(),
             include_stop: false,
             min_tokens: 0,
             prompt_tokens: 7,

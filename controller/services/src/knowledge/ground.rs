@@ -4,12 +4,12 @@
 
 use izar_common::chat::{Conversation, Message, Role};
 use izar_inference::admit::history;
-use izar_inference::attached::prepend;
 use izar_inference::auth::Caller;
 use izar_inference::error::Error;
 use izar_inference::input::{Retrieval, Store};
 use izar_inference::models::Served;
 use izar_inference::output::{Grounds, Source};
+use izar_inference::parts::{self, prepend};
 use izar_inference::request_context::RequestContext;
 use izar_inference::screening::Screening;
 use serde_json::Value;
@@ -38,6 +38,9 @@ pub async fn ground(
     stored: Option<Store>,
 ) -> Result<Grounds, Error> {
     let served = knowledge.models.find(caller, model)?;
+    for message in &mut chat.messages {
+        parts::join(message, served.text.part_separator());
+    }
     // A request that only returns the result of a tool has no question.
     let is_question = |message: &Message| message.role == Role::User;
     let Some(last) = chat.messages.iter().rposition(is_question) else {
@@ -85,7 +88,6 @@ pub async fn ground(
         (text, Grounds { query, sources })
     });
     let (text, grounds) = quoted.await?.ok_or_else(|| failed("the search failed"))?;
-    question.seams.clear();
     prepend(question, &format!("{text}{INSTRUCTION}"));
     Ok(grounds)
 }

@@ -27,6 +27,9 @@ pub struct Options {
     /// Its workers are stopped after this long without a request. Never 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle_after_s: Option<u32>,
+    /// Texts that are too long to embed are cut instead of refused. Never `false`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub truncate_inputs: Option<bool>,
 }
 
 /// The options of one deployment.
@@ -48,8 +51,12 @@ impl Options {
             max_answer_tokens: _,
             exact_prompt: _,
             idle_after_s: _,
+            truncate_inputs,
         } = self;
-        level::SECOND
+        match truncate_inputs {
+            Some(_) => level::THIRD,
+            None => level::SECOND,
+        }
     }
 }
 

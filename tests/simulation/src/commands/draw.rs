@@ -249,6 +249,7 @@ impl Draw {
         let options = Tagged(Options {
             max_answer_tokens: Some(random_range(1..100)),
             idle_after_s: Some(3_600),
+            truncate_inputs: Some(true).filter(|_| random()),
             ..Options::default()
         });
         one(Command::SetOptions {

@@ -58,7 +58,7 @@ fn a_transcript_agrees_with_the_cpu() {
         };
         let model = Whisper::load(shape.clone(), speech.clone(), &source, &options).unwrap();
         model
-            .transcribe(&sound, &[47, 3, 9, 45], 6, &false.into())
+            .transcribe(&sound, &[47, 3, 9, 45], 6, None, &false.into())
             .unwrap()
     });
     assert_eq!((got.tokens.len(), &got.tokens), (6, &expected.tokens));

@@ -1,5 +1,5 @@
-//! The routes for files, batches, knowledge bases, tuning and speech. Their fields are OpenAI's, so only
-//! the required ones are described.
+//! The routes for files, batches, knowledge bases, tuning, speech and conversations. Their fields are
+//! OpenAI's, so only the required ones are described.
 
 use serde_json::json;
 
@@ -166,5 +166,46 @@ pub fn routes() -> Vec<Route> {
         )
         .answers(vec![json!({"text": "The night was quiet."})], &[])
         .post(),
+        text(
+            audio::TRANSLATIONS,
+            "Translates a recording into English; takes a form with `file` and `model`",
+        )
+        .answers(vec![json!({"text": "The night was quiet."})], &[])
+        .post(),
+        post(
+            "/v1/conversations",
+            "Creates a conversation",
+            "conversation",
+            json!({}),
+        ),
+        get(
+            "/v1/conversations/{id}",
+            "Describes a conversation",
+            "conversation",
+        ),
+        post(
+            "/v1/conversations/{id}",
+            "Replaces the metadata of a conversation",
+            "conversation",
+            json!({"metadata": {}}),
+        ),
+        get(
+            "/v1/conversations/{id}",
+            "Erases a conversation with its responses",
+            "conversation.deleted",
+        )
+        .delete(),
+        list(
+            "/v1/conversations/{id}/items",
+            "Lists the items of a conversation",
+        ),
+        post(
+            "/v1/conversations/{id}/items",
+            "Adds items without asking for an answer",
+            "list",
+            json!({"items": [{"role": "user", "content": "Hello!"}]}),
+        ),
+        text("/v1/conversations/{id}/items/{item}", "Shows an item")
+            .answers(vec![json!({"type": "message"})], &[]),
     ]
 }

@@ -5,14 +5,13 @@
 //! that are not listed are ignored. `docs/requests.md` has the same lists for users; a test
 //! compares them.
 
-use super::Neutral::{Empty, InChats, InCompletions, No, Number, Text, Texts, Yes};
+use super::Neutral::{Empty, InChats, InCompletions, No, Number, Text, Texts};
 use super::{Neutral, Row, ignored, refused, supported, within};
 
 /// Only null, which every field accepts.
 const NULL: &[Neutral] = &[];
 /// False, zero or empty.
 const OFF: &[Neutral] = &[No, Number(0.0), Empty];
-const TRUE: &[Neutral] = &[Yes];
 
 /// The fields of a request. All tables must be sorted by name, because fields are found by binary
 /// search.
@@ -103,7 +102,7 @@ pub const REQUEST: &[Row] = &[
     refused("mirostat", OFF, ""),
     ignored("mirostat_eta"),
     ignored("mirostat_tau"),
-    ignored("mm_processor_kwargs"),
+    supported("mm_processor_kwargs"),
     refused("modalities", &[Empty, Texts], "only [\"text\"] is accepted"),
     supported("model"),
     ignored("moderation"),
@@ -172,7 +171,7 @@ pub const REQUEST: &[Row] = &[
     ignored("service_tier"),
     ignored("session_id"),
     refused("session_params", OFF, ""),
-    refused("skip_special_tokens", TRUE, "only `true` is accepted"),
+    supported("skip_special_tokens"),
     ignored("spaces_between_special_tokens"),
     ignored("sse_ping_interval"),
     supported("stop"),
@@ -208,9 +207,9 @@ pub const REQUEST: &[Row] = &[
     ignored("use_audio_in_video"),
     refused("use_beam_search", OFF, ""),
     ignored("user"),
-    refused("verbosity", &[Text("medium")], ""),
+    supported("verbosity"),
     ignored("video_config"),
-    refused("vllm_xargs", OFF, ""),
+    supported("vllm_xargs"),
     refused("watermark", OFF, ""),
     refused("watermarking", OFF, ""),
     refused("web_search_options", NULL, ""),

@@ -2,8 +2,10 @@
 
 use izar_common::chat::{Message, Role, ToolCall};
 use izar_common::id::TurnId;
+use izar_inference::attached::{Attached, Medium};
 use izar_inference::error::Error;
 use izar_inference::input::{Options, Reference};
+use izar_inference::parts;
 use izar_inference::transcript::{Transcript, UnknownCall};
 use izar_text::reply::Kind;
 use schemars::JsonSchema;
@@ -11,7 +13,7 @@ use serde::Deserialize;
 
 use super::tools;
 use crate::content::Content;
-use crate::images::{self, Location};
+use crate::images::{self, FileIn, Location};
 
 /// The most references of a request. Each may cost a read from disk.
 const REFERENCES: usize = 1024;
@@ -42,10 +44,14 @@ struct Part {
     refusal: Option<String>,
     image_url: Option<Location>,
     file_id: Option<String>,
+    file_data: Option<String>,
+    file_url: Option<String>,
+    filename: Option<String>,
 }
 
-/// Builds the conversation.
+/// Builds the conversation from what the client sent in `field`.
 pub fn messages(
+    field: &str,
     has_past: bool,
     input: Option<Content<Item>>,
     options: &mut Options,
@@ -56,38 +62,28 @@ pub fn messages(
         Transcript::default()
     };
     match input {
-        None => return Err(Error::required("input")),
+        None => return Err(Error::required(field)),
         Some(Content::Parts(items)) if items.is_empty() => {
             return Err(Error::invalid(
-                "input",
-                "`input` must have at least one item",
+                field,
+                format!("`{field}` must have at least one item"),
             ));
         }
         Some(Content::Text(text)) => transcript.say(Role::User, &text),
         Some(Content::Parts(items)) => {
-            let newest = items
-                .iter()
-                .rposition(|item| item.role.as_deref() == Some("user"));
             for (i, item) in items.into_iter().enumerate() {
-                add(
-                    &mut transcript,
-                    item,
-                    &format!("input[{i}]"),
-                    Some(i) == newest,
-                    options,
-                )?;
+                add(&mut transcript, item, &format!("{field}[{i}]"), options)?;
             }
         }
     }
     Ok(transcript.into_messages())
 }
 
-/// Adds an item. `path` is where it is in the body. `is_newest`: it is the user's last message.
+/// Adds an item. `path` is where it is in the body.
 fn add(
     transcript: &mut Transcript,
     item: Item,
     path: &str,
-    is_newest: bool,
     options: &mut Options,
 ) -> Result<(), Error> {
     let at = |field: &str| format!("{path}.{field}");
@@ -109,7 +105,12 @@ fn add(
             let content = item
                 .content
                 .ok_or_else(|| Error::required(&at("content")))?;
-            transcript.add(join(role, content, &at("content"), is_newest, options)?);
+            transcript.add(of_parts(
+                role,
+                content,
+                &at("content"),
+                &mut options.attached,
+            )?);
         }
         // Agents send back all output. The passages were only for that question.
         Some("file_search_call") => {}
@@ -123,7 +124,9 @@ fn add(
         ) => options.omitted.add(path, kind),
         Some("reasoning") => {
             let mut text = |content: Content<Part>, field: &str| {
-                let joined = join(Role::Assistant, content, &at(field), true, options)?;
+                let mut joined =
+                    of_parts(Role::Assistant, content, &at(field), &mut options.attached)?;
+                parts::join(&mut joined, "\n");
                 match joined.attachments.first() {
                     Some(image) => Err(Error::unsupported(&image.field, "thinking has only text")),
                     None => Ok(joined.content),
@@ -157,7 +160,7 @@ fn add(
             let field = at("call_id");
             let id = item.call_id.ok_or_else(|| Error::required(&field))?;
             let output = item.output.ok_or_else(|| Error::required(&at("output")))?;
-            let output = join(Role::Tool, output, &at("output"), false, options)?;
+            let output = of_parts(Role::Tool, output, &at("output"), &mut options.attached)?;
             transcript.result(id, output).map_err(|UnknownCall| {
                 let message = format!("`{field}` is not the `call_id` of an earlier function call");
                 Error::invalid(&field, message)
@@ -220,45 +223,51 @@ fn place(id: &str) -> Option<(Kind, TurnId, usize)> {
     Some((kind, TurnId(turn), index.parse().ok()?))
 }
 
-/// Joins all parts. With `is_needed`, none may be left out.
-fn join(
+fn of_parts(
     role: Role,
     content: Content<Part>,
     path: &str,
-    is_needed: bool,
-    options: &mut Options,
+    attached: &mut Attached,
 ) -> Result<Message, Error> {
-    let parts = match content {
+    let given = match content {
         Content::Text(text) => return Ok(Message::new(role, text)),
         Content::Parts(parts) => parts,
     };
-    let mut all = Message::new(role, "");
-    for (i, part) in parts.into_iter().enumerate() {
-        let own = || format!("{path}[{i}]");
-        let at = |field: &str| format!("{path}[{i}].{field}");
-        let (field, text) = match part.r#type.as_deref() {
-            Some("input_text" | "output_text" | "summary_text" | "reasoning_text" | "text") => {
-                ("text", part.text)
-            }
-            Some("refusal") => ("refusal", part.refusal),
-            Some(kind) if images::is_image(kind) => {
-                let source = images::source(&own(), part.image_url, part.file_id);
-                options.attached.add(&mut all, own(), source, is_needed);
-                continue;
-            }
-            Some(kind) => {
-                if !is_needed && let Some(text) = options.omitted.medium(&own(), kind) {
-                    all.content.push_str(&text);
-                    continue;
-                }
-                let detail = format!("it is `{}`, and neither text nor an image", short(kind));
-                return Err(Error::unsupported(&at("type"), &detail));
-            }
-            None => return Err(Error::required(&at("type"))),
+    let mut message = Message::new(role, "");
+    for (i, part) in given.into_iter().enumerate() {
+        let field = format!("{path}[{i}]");
+        let required = |text: Option<String>, name| {
+            text.ok_or_else(|| Error::required(&format!("{field}.{name}")))
         };
-        all.content += &text.ok_or_else(|| Error::required(&at(field)))?;
+        match part.r#type.as_deref() {
+            Some("input_text" | "output_text" | "summary_text" | "reasoning_text" | "text") => {
+                parts::push(&mut message, &required(part.text, "text")?)
+            }
+            Some("refusal") => parts::push(&mut message, &required(part.refusal, "refusal")?),
+            Some(kind) if images::is_image(kind) => {
+                let source = images::source(&field, part.image_url, part.file_id);
+                attached.add(&mut message, field, Medium::Image, source);
+            }
+            Some("input_file" | "file") => {
+                let Part {
+                    file_data,
+                    file_url,
+                    file_id,
+                    filename,
+                    ..
+                } = part;
+                FileIn {
+                    file_data,
+                    file_url,
+                    file_id,
+                    filename,
+                }
+                .attach(&mut message, field, attached);
+            }
+            kind => attached.add_other(&mut message, field, kind)?,
+        }
     }
-    Ok(all)
+    Ok(message)
 }
 
 /// The beginning of a client's word, for an error.

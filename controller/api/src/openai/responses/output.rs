@@ -118,6 +118,11 @@ impl Output {
             .map(|item| (before + self.items.len() - 1, item))
     }
 
+    /// The model's items as JSON.
+    pub fn items(&self) -> impl Iterator<Item = Value> {
+        self.items.iter().map(|item| self.item(item, true))
+    }
+
     /// The item of the search, which comes before all others.
     pub fn search(&self) -> Option<Value> {
         let grounds = self.head.grounds.as_ref()?;
@@ -227,9 +232,7 @@ impl Output {
         let search = self
             .search()
             .filter(|_| ending.is_some() || !self.items.is_empty());
-        let items = search
-            .into_iter()
-            .chain(self.items.iter().map(|item| self.item(item, true)));
+        let items = search.into_iter().chain(self.items());
         let head = &self.head;
         json!({
             "id": super::id(head.turn),

@@ -7,7 +7,7 @@ use std::fmt;
 
 use izar_common::chat::{Conversation, Grammar, TOP_LOGPROBS, Tool, ToolChoice};
 use izar_inference::error::Error;
-use izar_inference::input::{self, Options, Prompt, Request, Retrieval, within};
+use izar_inference::input::{self, Options, Overflow, Prompt, Request, Retrieval, within};
 use schemars::JsonSchema;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, Deserializer, IgnoredAny, MapAccess, Visitor};
@@ -15,12 +15,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
+use super::conversations::{self, Named};
 use super::input::Item;
 use super::tools::{self, FILE_SEARCH, ToolIn};
 use crate::content::Content;
-use crate::openai::parameters::share;
+use crate::openai::parameters::{self, share};
 use crate::openai::stores::search::FileSearch;
 use crate::openai::thinking;
+use crate::openai::values::{Stop, Whole};
 use crate::schema;
 use crate::tools::Tools;
 
@@ -55,9 +57,19 @@ pub struct Body {
     store: Option<bool>,
     background: Option<bool>,
     previous_response_id: Option<String>,
+    conversation: Option<Named>,
+    truncation: Option<String>,
+    // Front ends pass these on under the names that they have in chats.
+    max_tokens: Option<u64>,
+    max_completion_tokens: Option<u64>,
+    reasoning_effort: Option<String>,
+    stop: Option<Stop>,
+    seed: Option<Whole>,
+    top_k: Option<Whole>,
+    min_p: Option<f64>,
+    repetition_penalty: Option<f64>,
+    n: Option<Whole>,
     // These are only read to refuse them.
-    #[schemars(skip)]
-    conversation: Option<IgnoredAny>,
     #[schemars(skip)]
     prompt: Option<IgnoredAny>,
     #[schemars(skip)]
@@ -65,27 +77,9 @@ pub struct Body {
     #[schemars(skip)]
     messages: Option<IgnoredAny>,
     #[schemars(skip)]
-    max_tokens: Option<IgnoredAny>,
-    #[schemars(skip)]
-    max_completion_tokens: Option<IgnoredAny>,
-    #[schemars(skip)]
     response_format: Option<IgnoredAny>,
     #[schemars(skip)]
-    reasoning_effort: Option<IgnoredAny>,
-    #[schemars(skip)]
     chat_template_kwargs: Option<IgnoredAny>,
-    #[schemars(skip)]
-    n: Option<IgnoredAny>,
-    #[schemars(skip)]
-    stop: Option<IgnoredAny>,
-    #[schemars(skip)]
-    seed: Option<IgnoredAny>,
-    #[schemars(skip)]
-    top_k: Option<IgnoredAny>,
-    #[schemars(skip)]
-    min_p: Option<IgnoredAny>,
-    #[schemars(skip)]
-    repetition_penalty: Option<IgnoredAny>,
     #[schemars(skip)]
     logit_bias: Option<IgnoredAny>,
 }
@@ -177,6 +171,8 @@ impl<'de> Deserialize<'de> for Choice {
 struct Repeated<'a> {
     previous_response_id: Option<&'a str>,
     truncation: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    conversation: Option<Value>,
     instructions: Option<&'a str>,
     tools: &'a [ToolIn],
     tool_choice: Value,
@@ -218,10 +214,21 @@ impl Body {
             Some(model) if !model.is_empty() => model,
             _ => return Err(Error::required("model")),
         };
-        if self.max_output_tokens == Some(0) {
-            let message = "`max_output_tokens` must be at least 1";
-            return Err(Error::invalid("max_output_tokens", message));
+        let limits = [
+            ("max_output_tokens", self.max_output_tokens),
+            ("max_completion_tokens", self.max_completion_tokens),
+            ("max_tokens", self.max_tokens),
+        ];
+        let limit = limits
+            .into_iter()
+            .find_map(|(field, tokens)| Some((field, tokens?)));
+        if let Some((field, 0)) = limit {
+            return Err(Error::invalid(
+                field,
+                format!("`{field}` must be at least 1"),
+            ));
         }
+        self.max_output_tokens = limit.map(|(_, tokens)| tokens);
         let penalty = |name, value| within(name, value, -2.0..=2.0).map(Option::unwrap_or_default);
         // 0 would keep no token. The smallest positive number keeps only the most probable one.
         let top_p = self.top_p.map(|share| {
@@ -231,12 +238,23 @@ impl Body {
                 share
             }
         });
-        let reasoning = self.reasoning.take().unwrap_or_default();
+        let mut reasoning = self.reasoning.take().unwrap_or_default();
+        let effort_field = reasoning
+            .effort
+            .as_ref()
+            .map_or("reasoning_effort", |_| "reasoning.effort");
+        reasoning.effort = reasoning.effort.or(self.reasoning_effort.take());
         let mut options = Options {
             temperature: within("temperature", self.temperature, 0.0..=2.0)?,
             top_p: share("top_p", top_p, 1.0)?,
             frequency_penalty: penalty("frequency_penalty", self.frequency_penalty)?,
             presence_penalty: penalty("presence_penalty", self.presence_penalty)?,
+            top_k: self.top_k.map(parameters::top_k).transpose()?,
+            min_p: within("min_p", self.min_p, 0.0..=1.0)?,
+            repetition_penalty: share("repetition_penalty", self.repetition_penalty, 2.0)?,
+            seed: self.seed.map(parameters::seed).transpose()?.flatten(),
+            stops: parameters::stops("stop", self.stop.take())?,
+            overflow: self.overflow()?,
             logprobs: self.logprobs()?,
             max_tokens: self.max_output_tokens,
             stream: self.stream.unwrap_or(false),
@@ -251,9 +269,7 @@ impl Body {
         };
         // Agents choose the effort and the verbosity by the model's name, which may be an alias.
         if let Some(effort) = &reasoning.effort {
-            options
-                .hints
-                .push(thinking::effort("reasoning.effort", effort)?);
+            options.hints.push(thinking::effort(effort_field, effort)?);
         }
         let text = self.read_text(&mut options)?;
         options.retrieval = self.read_retrieval()?;
@@ -262,18 +278,19 @@ impl Body {
         let chosen = choose(tools, self.tool_choice.take())?;
         options.tool_choice = chosen.choice;
         self.read_storage(&mut options)?;
-        let messages = super::input::messages(
-            self.previous_response_id.is_some(),
-            self.input.take(),
-            &mut options,
-        )?;
+        let messages =
+            super::input::messages("input", self.has_past(), self.input.take(), &mut options)?;
         let metadata = self.read_metadata()?;
         let repeated = Repeated {
-            truncation: if self.previous_response_id.is_some() {
-                "auto"
-            } else {
-                "disabled"
+            truncation: match options.overflow {
+                Overflow::TrimAll => "auto",
+                Overflow::TrimStored if self.has_past() => "auto",
+                _ => "disabled",
             },
+            conversation: self
+                .conversation
+                .as_ref()
+                .map(|Named(id)| json!({"id": id})),
             previous_response_id: self.previous_response_id.as_deref(),
             instructions: self.instructions.as_deref(),
             tools: self.tools.as_deref().unwrap_or_default(),
@@ -304,6 +321,22 @@ impl Body {
         })
     }
 
+    fn has_past(&self) -> bool {
+        self.previous_response_id.is_some() || self.conversation.is_some()
+    }
+
+    fn overflow(&self) -> Result<Overflow, Error> {
+        match self.truncation.as_deref() {
+            None => Ok(Overflow::TrimStored),
+            Some("auto") => Ok(Overflow::TrimAll),
+            Some("disabled") => Ok(Overflow::Refuse),
+            Some(_) => Err(Error::invalid(
+                "truncation",
+                "`truncation` must be auto or disabled",
+            )),
+        }
+    }
+
     /// Reads what is stored, and what the request continues.
     fn read_storage(&self, options: &mut Options) -> Result<(), Error> {
         options.background = self.background.unwrap_or(false);
@@ -320,6 +353,20 @@ impl Body {
             ));
         }
         options.instructions = self.instructions.clone().unwrap_or_default();
+        if let Some(Named(id)) = &self.conversation {
+            let conflicts = [
+                ("previous_response_id", self.previous_response_id.is_some()),
+                ("background", options.background),
+                ("store", self.store == Some(false)),
+            ];
+            if let Some((field, _)) = conflicts.into_iter().find(|(_, is_set)| *is_set) {
+                let message =
+                    format!("this value of `{field}` cannot be combined with `conversation`");
+                return Err(Error::invalid(field, message));
+            }
+            options.store = Some(input::Store::Conversation(conversations::turn_of(id)?));
+            return Ok(());
+        }
         options.store = Some(input::Store::Branch {
             parent: self
                 .previous_response_id
@@ -337,11 +384,6 @@ impl Body {
         let management = self.context_management.as_ref();
         let fields = [
             (
-                "conversation",
-                self.conversation.is_some(),
-                "use `previous_response_id`",
-            ),
-            (
                 "prompt",
                 self.prompt.is_some(),
                 "send its text in `instructions`",
@@ -353,40 +395,16 @@ impl Body {
             ),
             ("messages", self.messages.is_some(), "use `input`"),
             (
-                "max_tokens",
-                self.max_tokens.is_some(),
-                "use `max_output_tokens`",
-            ),
-            (
-                "max_completion_tokens",
-                self.max_completion_tokens.is_some(),
-                "use `max_output_tokens`",
-            ),
-            (
                 "response_format",
                 self.response_format.is_some(),
                 "use `text.format`",
-            ),
-            (
-                "reasoning_effort",
-                self.reasoning_effort.is_some(),
-                "use `reasoning.effort`",
             ),
             (
                 "chat_template_kwargs",
                 self.chat_template_kwargs.is_some(),
                 IN_CHATS,
             ),
-            ("n", self.n.is_some(), IN_CHATS),
-            ("stop", self.stop.is_some(), IN_CHATS),
-            ("seed", self.seed.is_some(), IN_CHATS),
-            ("top_k", self.top_k.is_some(), IN_CHATS),
-            ("min_p", self.min_p.is_some(), IN_CHATS),
-            (
-                "repetition_penalty",
-                self.repetition_penalty.is_some(),
-                IN_CHATS,
-            ),
+            ("n", self.n.is_some_and(|Whole(n)| n != 1), IN_CHATS),
             ("logit_bias", self.logit_bias.is_some(), IN_CHATS),
         ];
         match fields.iter().find(|(_, is_given, _)| *is_given) {
@@ -410,14 +428,7 @@ impl Body {
     fn read_text(&mut self, options: &mut Options) -> Result<TextOut, Error> {
         let text = self.text.take();
         let (format, verbosity) = text.map_or((None, None), |text| (text.format, text.verbosity));
-        match verbosity.as_deref() {
-            None | Some("medium") => {}
-            Some("low" | "high") => options.omitted.add("text.verbosity", "unsupported"),
-            Some(_) => {
-                let message = "`text.verbosity` must be low, medium or high";
-                return Err(Error::invalid("text.verbosity", message));
-            }
-        }
+        parameters::verbosity("text.verbosity", verbosity.as_deref(), &mut options.omitted)?;
         let format = match format {
             None => FormatOut::Text,
             Some(format) => match format.r#type.as_deref() {

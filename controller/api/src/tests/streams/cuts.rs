@@ -98,6 +98,7 @@ fn serve(fixture: &Fixture, from: Option<&Cursor>, order: &[(usize, usize)]) -> 
         Generation::new(
             TEXT.with(Arc::clone),
             Settings {
+                special: Default::default(),
                 stops: fixture.stops.clone(),
                 include_stop: false,
                 min_tokens: 0,

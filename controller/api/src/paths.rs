@@ -1,0 +1,81 @@
+//! Gives a route its one name, whichever of DeepSeek's base addresses a client uses. Pure.
+//!
+//! DeepSeek serves its routes with and without `/v1`, and again below `/beta` and `/anthropic`. Izar has no
+//! features that need a beta, so all of them are the routes below `/v1`, also in metrics and the audit trail.
+
+use axum::http::Uri;
+
+const BASES: [&str; 2] = ["/beta", "/anthropic"];
+
+/// The first words of routes that clients also call without `/v1`.
+const WORDS: [&str; 8] = [
+    "chat",
+    "completions",
+    "embeddings",
+    "files",
+    "messages",
+    "models",
+    "responses",
+    "user",
+];
+
+/// Changes the path of a request if it has another name.
+pub fn rename(uri: &mut Uri) {
+    if let Some(path) = usual(uri.path()) {
+        let query = uri.query().map(|query| format!("?{query}"));
+        let renamed = (path + &query.unwrap_or_default()).parse();
+        // It fails only if the path has become too long.
+        *uri = renamed.unwrap_or_else(|_| uri.clone());
+    }
+}
+
+fn usual(path: &str) -> Option<String> {
+    let below = BASES.iter().find_map(|base| path.strip_prefix(base));
+    // Some clients append `/beta` to whatever address they are given.
+    let below = below.or_else(|| path.strip_prefix("/v1/beta"));
+    let rest = below.map_or(path, |rest| rest.strip_prefix("/v1").unwrap_or(rest));
+    let word = rest.strip_prefix('/')?.split('/').next()?;
+    WORDS.contains(&word).then(|| format!("/v1{rest}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_base_address_leads_to_the_usual_route() {
+        let renamed = |path: &str| {
+            let mut uri = path.parse().unwrap();
+            rename(&mut uri);
+            uri.to_string()
+        };
+        for base in [
+            "",
+            "/v1",
+            "/beta",
+            "/beta/v1",
+            "/v1/beta",
+            "/anthropic",
+            "/anthropic/v1",
+        ] {
+            for route in [
+                "/chat/completions",
+                "/models/a/b?c=d",
+                "/messages/count_tokens",
+            ] {
+                assert_eq!(renamed(&format!("{base}{route}")), format!("/v1{route}"));
+            }
+        }
+        for other in [
+            "/",
+            "/beta",
+            "/betamodels",
+            "/beta/admin/v1/keys",
+            "/api/chat",
+            "/modelsx",
+            "/metrics",
+        ] {
+            assert_eq!(renamed(other), other);
+        }
+    }
+}
