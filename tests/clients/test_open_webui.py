@@ -67,7 +67,7 @@ class OpenWebUI(Cluster):
         folder = self.folder / kind
         folder.mkdir()
         settings = {
-            "DATA_DIR": str(folder), "WEBUI_SECRET_KEY": "for a test " * 4, "OFFLINE_MODE": "true",
+            "DATA_DIR": str(folder), "WEBUI_SECRET_KEY": "for a test " * 5, "OFFLINE_MODE": "true",
             "RAG_EMBEDDING_ENGINE": kind, "RAG_EMBEDDING_MODEL": "minilm",
             # The default template and rewritten queries are beyond so small a model.
             "RAG_TEMPLATE": "{{CONTEXT}}\n\n", "ENABLE_RETRIEVAL_QUERY_GENERATION": "false",

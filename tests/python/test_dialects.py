@@ -206,8 +206,11 @@ class Meaning(Models):
 
         half = {"model": "qwen3", "input": "~" * 2100, "max_output_tokens": 1}
         half["previous_response_id"] = self.ask("/v1/responses", **half).json()["id"]
-        self.ask("/v1/responses", **half)
+        self.assertEqual(self.ask("/v1/responses", **half).headers["x-izar-omitted"], "stored_turns=truncated")
         self.ask("/v1/responses", 400, truncation="disabled", **half)
+
+        unanswered = self.ask("/v1/conversations", items=[{"role": "user", "content": "~" * 5000}]).json()["id"]
+        self.ask("/v1/responses", 400, model="qwen3", conversation=unanswered, input="Sum it up.")
 
 
 class Routes(Models):
@@ -247,6 +250,7 @@ class Routes(Models):
         lines = [json.loads(line) for line in streamed.text.splitlines()]
         [said] = [line["message"] for line in lines if "tool_calls" in line["message"]]
         self.assertEqual((said["tool_calls"][0]["function"]["arguments"], lines[-1]["done"]), ({"city": "Paris"}, True))
+        self.assertEqual(self.ask("/api/generate", model="echo", prompt="a", tools=tools, options={"num_predict": 1}).headers["x-izar-omitted"], "tools=unsupported")
         record = until(lambda: self.izar(f"explain {streamed.headers['x-request-id']}")["record"])
         self.assertIn("/api/chat", json.dumps(record))
 
@@ -270,6 +274,8 @@ class Routes(Models):
                 self.assertEqual([one["score"] for one in scored], scores)
             other = self.ask("/v1/score", model=model, text_1=["a", "b b"], text_2=documents).json()["data"]
             self.assertEqual([one["score"] == score for one, score in zip(other, scores, strict=True)], [True, False])
+            instructed = self.ask("/v1/score", model=model, text_1="a", text_2="b", instruction="Find drugs.")
+            self.assertEqual(instructed.headers["x-izar-omitted"], "instruction=unsupported")
             self.ask("/v1/score", 400, model=model, text_1=["a"] * 3, text_2=documents)
 
     def test_an_operator_can_have_long_inputs_cut_and_named(self):

@@ -24,6 +24,7 @@ import subprocess
 import time
 import wave
 import zipfile
+from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -76,6 +77,13 @@ EXACT = {
     "body of a request": ("limit of {} bytes", lambda t, n: t.post(CHAT, b" " * n)),
     "body with images": ("limit of {} bytes", lambda t, n: t.post(CHAT, padded(n, '{"a":"data:;base64,@"}').encode())),
     "images of a request": ("at most {} images", lambda t, n: t.show("sight", n)),
+    "attached files of a request": ("at most {} files", lambda t, n: t.attach(*["a"] * n)),
+    "calls of a message in Ollama's format": (
+        "at most {} calls",
+        lambda t, n: t.post(
+            "/api/chat", {"model": "none", "messages": [{"role": "assistant", "tool_calls": [{"function": {"name": "f"}}] * n}]}
+        ),
+    ),
     "body of an upload": ("limit of {} bytes", lambda t, n: t.post("/v1/files", bytes(n))),
     "n": ("1 to {}", lambda t, n: t.chat(n=n)),
     "top_logprobs": ("0 to {}", lambda t, n: t.chat(logprobs=True, top_logprobs=n)),
@@ -182,6 +190,7 @@ NAMED = {
         "than {mib} MiB",
         lambda t, n: t.show("fine", -(-n // (3 * FINE_EDGE**2))),
     ),
+    "text of an attached file": ("than {mib} MiB", lambda t, n: t.attach("x" * n)),
     "stored turn": ("limited to {mib} MiB", lambda t, n: t.ask("responses", input="x" * n, store=True)),
     "turns of a conversation": ("limit of {:,} turns", lambda t, n: t.converse(n)),
     "passages of a document": ("than {} passages", lambda t, n: t.document("".join(f"# {w}\na\n" for w in words(n)))),
@@ -307,6 +316,10 @@ class Calls(Cluster):
 
     def show(self, model, images):
         return self.chat(model=model, messages=[drawn.user(*[drawn.noise(1, 1, 1)] * images)])
+
+    def attach(self, *texts):
+        files = [{"filename": "a.txt", "file_data": f"data:text/plain;base64,{b64encode(text.encode()).decode()}"} for text in texts]
+        return self.chat(messages=[{"role": "user", "content": [{"type": "file", "file": file} for file in files]}])
 
     def ask(self, route, **fields):
         return self.post(f"/v1/{route}", {"model": "echo", **fields})

@@ -38,8 +38,12 @@ struct Tokenized<'a> {
 }
 
 impl Text {
-    /// Prepares the first `most` tokens of a query for a cross-encoder. Only a model with a template reads
-    /// the `instruction`.
+    /// Whether the model has a template for pairs, which is the only place for an instruction.
+    pub fn reads_instruction(&self) -> bool {
+        matches!(&self.language, Language::Model(model) if model.pair_template.is_some())
+    }
+
+    /// Prepares the first `most` tokens of a query for a cross-encoder.
     pub fn query<'a>(
         &'a self,
         text: &'a str,

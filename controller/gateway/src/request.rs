@@ -288,10 +288,7 @@ async fn resume_kept(
     headers: &HeaderMap,
     visit: &mut Visit,
 ) -> Result<Response<Body>, Error> {
-    let (proof, address) = (
-        Proof::Bearer(headers::bearer(headers)?),
-        client_address(&ctx),
-    );
+    let (proof, address) = (Proof::Bearer(headers::key(headers)?), client_address(&ctx));
     let caller = identify::caller(&gateway.keys, &proof, address, visit).await?;
     let mut caller = gateway.keys.confirm(&caller).await?;
     caller.check_validity(address, wall_ms())?;

@@ -120,7 +120,8 @@ pub enum Error {
     },
     #[error(
         "`{field}` has more than {context} tokens, the maximum for this model; shorten it, \
-         send `truncate_prompt_tokens`: -1 to truncate it, or ask an operator to set --truncate-inputs"
+         send `truncate_prompt_tokens`: -1 (in Ollama's API, `truncate`: true) to truncate it, \
+         or ask an operator to set --truncate-inputs"
     )]
     InputTooLong { field: String, context: u32 },
     #[error("the body arrived too slowly: {bytes} bytes in {after_ms} ms")]

@@ -64,9 +64,10 @@ pub fn replace(
     put(message, parts, separator);
 }
 
-/// Empties a message, and returns its parts. None is an empty text.
+/// Empties a message, and returns its parts. Empty texts count only among other texts, as they do for DeepSeek.
 pub fn take(message: &mut Message) -> Vec<Part> {
     let content = std::mem::take(&mut message.content);
+    let keeps_empty = message.attachments.is_empty() && !message.seams.is_empty();
     let seams = message.seams.drain(..).map(|at| (at, None));
     let attached = message.attachments.drain(..).map(|one| (one.at, Some(one)));
     let mut cuts: Vec<_> = seams.chain(attached).collect();
@@ -75,7 +76,7 @@ pub fn take(message: &mut Message) -> Vec<Part> {
 
     let (mut parts, mut done) = (Vec::new(), 0);
     for (at, attachment) in cuts {
-        if at > done {
+        if at > done || keeps_empty {
             parts.push(Part::Text(content[done..at].to_owned()));
             done = at;
         }
@@ -88,7 +89,6 @@ pub fn take(message: &mut Message) -> Vec<Part> {
 pub fn put(message: &mut Message, parts: impl IntoIterator<Item = Part>, separator: &str) {
     for part in parts {
         match part {
-            Part::Text(text) if text.is_empty() => {}
             Part::Text(text) => {
                 let text_begins = message.attachments.last().map_or(0, |last| last.at);
                 if message.content.len() > text_begins {
@@ -134,13 +134,17 @@ pub(crate) mod tests {
     #[test]
     fn texts_never_run_together_and_images_keep_their_places() {
         let mut message = Message::new(Role::User, "");
-        for text in ["120", "80||问", "@", "b", "c@d", "@e", ""] {
+        for text in ["120", "80|问", "@", "b", "c@d", "@e", ""] {
             extend(&mut message, illustrated(text));
         }
         join(&mut message, "++");
         let places: Vec<_> = message.attachments.iter().map(|one| one.at).collect();
         assert_eq!(message.content, "120++80++问b++cde");
         assert_eq!(places, [12, 16, 17]);
+
+        let mut message = illustrated("a||b");
+        join(&mut message, "+");
+        assert_eq!(message.content, "a++b");
     }
 
     #[test]

@@ -62,7 +62,7 @@ pub fn read(
     options: &mut Options,
 ) -> Result<(Vec<Message>, bool), Error> {
     let mut transcript = Transcript::default();
-    for mut piece in pieces(Role::System, system, "system", &mut options.attached)? {
+    for mut piece in system_pieces(system, &mut options.attached)? {
         if let Some(header) = piece.content.strip_prefix(BILLING) {
             piece.content = header
                 .split_once('\n')
@@ -180,13 +180,14 @@ fn add_result(
     let field = format!("{path}.tool_use_id");
     let id = block.tool_use_id.ok_or_else(|| Error::required(&field))?;
     let mut result = Message::new(Role::Tool, "");
-    for piece in pieces(
-        Role::Tool,
-        block.content,
-        &format!("{path}.content"),
-        attached,
-    )? {
-        parts::extend(&mut result, piece);
+    match block.content {
+        Some(Content::Text(text)) => result.content = text,
+        Some(Content::Parts(pieces)) => {
+            for (i, piece) in pieces.into_iter().enumerate() {
+                piece.add_to(&mut result, format!("{path}.content[{i}]"), attached)?;
+            }
+        }
+        None => {}
     }
     if block.is_error == Some(true) {
         // Templates have no other way to say it.
@@ -198,21 +199,19 @@ fn add_result(
     })
 }
 
-/// A message for each block. `path` is where they are in the body.
-fn pieces(
-    role: Role,
+/// A message for each block of `system`.
+fn system_pieces(
     content: Option<Content<Piece>>,
-    path: &str,
     attached: &mut Attached,
 ) -> Result<Vec<Message>, Error> {
     let pieces = match content {
-        Some(Content::Text(text)) => return Ok(vec![Message::new(role, text)]),
+        Some(Content::Text(text)) => return Ok(vec![Message::new(Role::System, text)]),
         Some(Content::Parts(pieces)) => pieces,
         None => Vec::new(),
     };
     let read = |(i, piece): (usize, Piece)| {
-        let mut message = Message::new(role, "");
-        piece.add_to(&mut message, format!("{path}[{i}]"), attached)?;
+        let mut message = Message::new(Role::System, "");
+        piece.add_to(&mut message, format!("system[{i}]"), attached)?;
         Ok(message)
     };
     pieces.into_iter().enumerate().map(read).collect()
@@ -244,7 +243,9 @@ impl Piece {
                     self.source.unwrap_or_default(),
                     self.title.unwrap_or_default(),
                 );
-                parts::push(message, &self.context.unwrap_or_default());
+                if let Some(context) = &self.context {
+                    parts::push(message, context);
+                }
                 match location.take_texts(&path) {
                     Ok(Some(texts)) => {
                         parts::push(message, &files::framed(&name, &texts.join("\n")))

@@ -58,12 +58,13 @@ fn texts_and_blocks_become_a_conversation() {
     let read = conversation(options, messages);
     let expected = [
         (Role::System, "be brief"),
-        (Role::User, "a\nb"),
+        (Role::User, "a"),
+        (Role::User, "b"),
         (Role::Assistant, "c"),
         (Role::User, "d"),
     ];
     assert_eq!(texts(&read), expected);
-    assert_eq!(read.messages[2].reasoning.as_deref(), Some("t"));
+    assert_eq!(read.messages[3].reasoning.as_deref(), Some("t"));
     assert!(!read.continues);
     let options = parse(options, messages).unwrap().options;
     assert_eq!(
@@ -211,7 +212,7 @@ fn errors_about_unsupported_and_invalid_fields_name_the_field() {
             r#""context_management": {"edits": [{"type": "clear_thinking_20251015"}, {"type": "compact_20260112"}]},"#,
             "context_management.edits[1].type",
         ),
-        (r#""temperature": 1.5,"#, "temperature"),
+        (r#""temperature": 2.5,"#, "temperature"),
         (r#""stop_sequences": [""],"#, "stop_sequences"),
     ] {
         check_refused(more, HELLO, field);
@@ -222,7 +223,7 @@ fn errors_about_unsupported_and_invalid_fields_name_the_field() {
         (r#"[{"role": "user"}]"#, "messages[0].content"),
         (r#"[{"role": "user", "content": 5}]"#, "messages[0].content"),
         (
-            r#"[{"role": "user", "content": [{"type": "document", "source": {}}]}]"#,
+            r#"[{"role": "user", "content": [{"text": "a"}]}]"#,
             "messages[0].content[0].type",
         ),
     ] {
@@ -264,7 +265,7 @@ fn a_whole_answer_has_a_block_for_each_kind_of_content() {
     });
     let expected = json!({
         "id": "msg_00000000000000000000000000000001", "type": "message", "role": "assistant", "model": "m",
-        "content": [{"type": "text", "text": "hi", "citations": null}],
+        "content": [{"type": "text", "text": "hi", "citations": []}],
         "stop_reason": "stop_sequence", "stop_sequence": "END", "stop_details": null, "container": null,
         "usage": {"input_tokens": 5, "cache_creation_input_tokens": 0, "cache_read_input_tokens": 4, "output_tokens": 2,
             "cache_creation": null, "inference_geo": null, "output_tokens_details": null, "server_tool_use": null,

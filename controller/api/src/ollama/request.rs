@@ -1,6 +1,6 @@
 //! The body of a request to `/api/chat` or `/api/generate`.
 
-use izar_common::chat::{Conversation, Grammar, Role, TOP_LOGPROBS};
+use izar_common::chat::{Conversation, Grammar, Message, Role, TOP_LOGPROBS};
 use izar_inference::error::Error;
 use izar_inference::input::{Options, Overflow, Prompt, Reasoning, Request, Variable, is_blank};
 use schemars::JsonSchema;
@@ -48,15 +48,18 @@ impl Body {
             return Err(Error::required("messages"));
         }
         let mut options = self.read_options()?;
-        let messages = messages::read(
+        if self.system.as_ref().is_some_and(|text| !text.is_empty()) {
+            options.omitted.add("system", "unsupported");
+        }
+        let mut messages = messages::read(
             self.messages.take().unwrap_or_default(),
             &mut options.attached,
         )?;
         let (tools, _) = tools::read(self.tools.take().unwrap_or_default(), None, &mut options)?;
-        let last = messages.last();
-        let continues = last.is_some_and(|last| {
-            last.role == Role::Assistant && last.calls.is_empty() && !is_blank(last)
-        });
+        let is_begun = |last: &Message| last.role == Role::Assistant && last.calls.is_empty();
+        // To continue an empty answer is to give a new one.
+        messages.pop_if(|last| is_begun(last) && is_blank(last));
+        let continues = messages.last().is_some_and(is_begun);
         let chat = Conversation {
             messages,
             tools,
@@ -93,6 +96,9 @@ impl Body {
         }
 
         let mut options = self.read_options()?;
+        if self.tools.as_ref().is_some_and(|tools| !tools.is_empty()) {
+            options.omitted.add("tools", "unsupported");
+        }
         let [text, system, suffix] = [&mut self.prompt, &mut self.system, &mut self.suffix]
             .map(|text| text.take().unwrap_or_default());
         let images = self.images.take().unwrap_or_default();

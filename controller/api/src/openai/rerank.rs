@@ -367,7 +367,6 @@ mod tests {
             (json!({"query": null}), "query", "required"),
             (json!({"query": ""}), "query", "empty"),
             (json!({"documents": []}), "documents", "1 to 1000"),
-            (json!({"documents": ["a", ""]}), "documents[1]", "empty"),
             (
                 json!({"documents": [{"image": "x"}]}),
                 "documents[0]",

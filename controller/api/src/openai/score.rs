@@ -116,7 +116,7 @@ fn texts(
         (field, Content::Text(text)) => (field, vec![text]),
         (field, Content::Parts(texts)) => (field, texts),
     };
-    if !(1..=DOCUMENTS).contains(&texts.len()) || texts.iter().any(String::is_empty) {
+    if !(1..=DOCUMENTS).contains(&texts.len()) || texts.iter().any(|text| text.trim().is_empty()) {
         return Err(Error::invalid(
             field,
             format!("`{field}` must have 1 to {DOCUMENTS} texts that are not empty"),

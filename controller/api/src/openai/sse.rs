@@ -388,7 +388,7 @@ mod tests {
         let mut expected = chunk(json!([]));
         expected["usage"] = json!({"prompt_tokens": 2, "prompt_tokens_details": {"cached_tokens": 0}, "completion_tokens": 3,
             "completion_tokens_details": {"reasoning_tokens": 0},
-            "total_tokens": 5});
+            "total_tokens": 5, "prompt_cache_hit_tokens": 0, "prompt_cache_miss_tokens": 2});
         assert_eq!(written[2..], [expected, json!("[DONE]")]);
     }
 

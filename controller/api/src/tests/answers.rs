@@ -18,7 +18,7 @@ async fn an_answer_is_returned_whole_or_streamed_and_recorded_once() {
     let cached = json!({"cached_tokens": CACHED_TOKENS});
     let usage = json!({"prompt_tokens": SAY_TOKENS, "prompt_tokens_details": cached, "completion_tokens": 7,
         "completion_tokens_details": {"reasoning_tokens": 0},
-        "total_tokens": 17});
+        "total_tokens": 17, "prompt_cache_hit_tokens": 4, "prompt_cache_miss_tokens": 6});
     assert_eq!(whole.json()["usage"], usage);
     let options = json!({"stream": true, "stream_options": {"include_usage": true}});
     let streamed = world.chat("say", options).await;
@@ -210,7 +210,7 @@ async fn several_choices_are_retried_separately_and_recorded_as_one_turn() {
     let cached = json!({"cached_tokens": CACHED_TOKENS});
     let usage = json!({"prompt_tokens": prompt, "prompt_tokens_details": cached, "completion_tokens": 5,
         "completion_tokens_details": {"reasoning_tokens": 0},
-        "total_tokens": prompt + 5});
+        "total_tokens": prompt + 5, "prompt_cache_hit_tokens": 4, "prompt_cache_miss_tokens": prompt - 4});
     assert_eq!(whole.json()["usage"], usage);
 
     options["stream"] = json!(true);

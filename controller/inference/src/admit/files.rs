@@ -11,7 +11,7 @@ use izar_common::chat::Message;
 use izar_common::id::ItemId;
 use izar_common::image::{Attachment, Source};
 use izar_documents::document::{Content, Format, Scans};
-use izar_documents::{image, reader};
+use izar_documents::{encoding, image, reader};
 use izar_state::items::Kind;
 
 use super::images;
@@ -29,6 +29,16 @@ use crate::parts::{self, Part};
 const LIMIT: usize = 64;
 /// The most text of a file: about two million tokens, which is more than any context.
 const TEXT_BYTES: usize = 8 << 20;
+
+/// How much of a file's start shows its format.
+const START_BYTES: usize = 2048;
+/// What office programs write at the start of a document in XML.
+const OFFICE_MARKS: [&str; 4] = [
+    "mso-application",
+    "urn:schemas-microsoft-com:office",
+    "<pkg:package",
+    "<office:document",
+];
 
 const END: &str = "[file content end]";
 
@@ -171,7 +181,7 @@ impl Reader<'_> {
         }
         if let Some(text) = plain_text(&file.name, &file.content) {
             check_size(text.len())?;
-            return Ok(vec![Part::Text(framed(&file.name, text))]);
+            return Ok(vec![Part::Text(framed(&file.name, &text))]);
         }
 
         let _process = self
@@ -242,23 +252,30 @@ fn heading(name: &str) -> String {
     }
 }
 
-/// The text of a file that a model reads best as it is, such as source code, whose indentation the readers
-/// would not keep. This parses nothing, so it needs no confinement.
-fn plain_text<'a>(name: &str, file: &'a [u8]) -> Option<&'a str> {
-    let format = Format::of(name).unwrap_or_default();
+/// The text of a file that a model reads best as it is, such as source code, whose tags and indentation the
+/// readers would not keep. This parses no format, so it needs no confinement.
+fn plain_text(name: &str, file: &[u8]) -> Option<String> {
     let is_plain = matches!(
-        format,
+        Format::of(name).unwrap_or_default(),
         Format::Text | Format::Markdown | Format::Csv | Format::Json
     );
-    let text = str::from_utf8(file).ok().filter(|_| is_plain)?;
-    let text = text.trim_start_matches('\u{feff}');
-    let start = text[..text.floor_char_boundary(1024)].trim_start();
-    let is_markup =
-        start.starts_with('<') || start.starts_with("{\\rtf") || start.contains("%PDF-");
-    let is_binary = file
-        .iter()
+    let is_pdf = file
+        .windows(5)
+        .take(START_BYTES)
+        .any(|bytes| bytes == b"%PDF-");
+    if !is_plain || is_pdf || file.starts_with(b"PK\x03\x04") || file.starts_with(b"{\\rtf") {
+        return None;
+    }
+
+    let text = encoding::decode(file).ok()?.complete().ok()?;
+    let start = text[..text.floor_char_boundary(START_BYTES)].trim_start();
+    // Without a name, tags are more likely those of a page than of a program.
+    let is_document = start.starts_with('<')
+        && (!name.contains('.') || OFFICE_MARKS.iter().any(|mark| start.contains(mark)));
+    let is_binary = text
+        .bytes()
         .any(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace());
-    (!is_markup && !is_binary && !text.trim().is_empty()).then_some(text)
+    (!is_document && !is_binary && !text.trim().is_empty()).then_some(text)
 }
 
 /// Writes paragraphs with their pages and headings.
@@ -327,12 +344,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_text_without_markup_is_taken_as_it_is() {
-        let code = "def f():\n    a = 1\n\n    return a\n";
-        assert_eq!(plain_text("f.py", code.as_bytes()), Some(code));
+    fn text_in_any_encoding_is_taken_as_it_is_but_documents_are_not() {
+        let code = "<script>\n  剂量 = 35\n\n  pay(剂量)\n</script>\n";
+        let utf16 = code.encode_utf16().flat_map(u16::to_le_bytes);
+        for name in ["App.vue", "README.md", "a.txt"] {
+            assert_eq!(plain_text(name, code.as_bytes()).as_deref(), Some(code));
+        }
         assert_eq!(
-            plain_text("", "\u{feff}剂量,35".as_bytes()),
-            Some("剂量,35")
+            plain_text("a.php", &Vec::from_iter(utf16)).as_deref(),
+            Some(code)
+        );
+        assert_eq!(
+            plain_text("", b"\xbc\xc1\xc1\xbf:\r\n\r\n  35").as_deref(),
+            Some("剂量:\n\n  35")
         );
         for (name, file) in [
             ("a.docx", &b"text"[..]),
@@ -340,8 +364,11 @@ mod tests {
             ("", b" <html>"),
             ("a.txt", b"%PDF-1.4"),
             ("", b"{\\rtf1 a}"),
-            ("a.txt", b"a\0b\0"),
-            ("a.txt", b"\xbc\xc1"),
+            (
+                "a.xml",
+                b"<?xml?><?mso-application progid=\"Excel.Sheet\"?>",
+            ),
+            ("a.txt", b"a\0\0\0\x01b"),
             ("a.txt", b" \n"),
         ] {
             assert_eq!(plain_text(name, file), None, "{name} {file:?}");

@@ -74,7 +74,10 @@ pub async fn recall(
         check_results(&past, &own.messages, query.prompt_field)?;
     }
     if !past.is_empty() {
-        let chat = fit(inference, served, query, &past, own, memory).await?;
+        let (chat, skipped) = fit(inference, served, query, &past, own, memory).await?;
+        if skipped > 0 {
+            query.options.omitted.add("stored_turns", "truncated");
+        }
         memory.grow(pixel_bytes(&chat.images) - pixel_bytes(&own.images))?;
         query.prompt = Prompt::Chat(chat);
     } else if let Prompt::Chat(own) = &mut query.prompt {
@@ -292,7 +295,7 @@ fn instruct(messages: &mut Vec<Message>, instructions: &str) {
     }
 }
 
-/// Keeps as many turns as leave room for the answer.
+/// Keeps as many turns as leave room for the answer, and says how many it leaves out.
 async fn fit(
     inference: &Inference,
     served: &Served,
@@ -300,7 +303,7 @@ async fn fit(
     past: &[Past],
     own: &Conversation,
     memory: &Charge,
-) -> Result<Conversation, Error> {
+) -> Result<(Conversation, usize), Error> {
     let room = trim::room(served, query);
     let system = match query.options.store {
         Some(Store::Branch { .. } | Store::Conversation(_)) => System::All,
@@ -333,16 +336,27 @@ async fn fit(
     };
 
     let skipped = trim::fewest(inference, served, query, cuts.len() - 1, candidate, memory).await?;
-    Ok(candidate(skipped))
+    Ok((candidate(skipped), cuts[skipped]))
 }
 
-/// The numbers of turns that can be left out without separating a tool's result from its call.
+/// The numbers of turns that can be left out without separating a tool's result from its call. What the user
+/// has added since the last answer stays.
 fn cuts(past: &[Past], own: &[Message]) -> Vec<usize> {
+    let last_role = |past: &Past| {
+        let mut roles = past.messages.iter().map(|message| message.role);
+        roles.rfind(|role| matches!(role, Role::User | Role::Assistant))
+    };
+    let answered = past
+        .iter()
+        .rposition(|past| last_role(past) == Some(Role::Assistant));
+    let asked =
+        (answered.map_or(0, |at| at + 1)..past.len()).find(|at| last_role(&past[*at]).is_some());
     let turns = past
         .iter()
         .map(|past| &past.messages[..])
         .chain([own])
-        .enumerate();
+        .enumerate()
+        .take(asked.unwrap_or(past.len()) + 1);
     let can_begin = |(at, messages): &(usize, &[Message])| {
         *at == 0 || messages.iter().all(|message| message.role != Role::Tool)
     };
@@ -398,12 +412,34 @@ mod tests {
         assert_eq!(join(&past, 3, &[], System::All), [system("old\nnew")]);
     }
 
+    /// Where turns can be cut, given a letter for each message. The last turn is the request's own.
+    fn cuts_of(turns: &str) -> Vec<usize> {
+        let role = |letter| match letter {
+            'u' => Role::User,
+            'a' => Role::Assistant,
+            _ => Role::Tool,
+        };
+        let turn = |letters: &str| Past {
+            turn: TurnId(1),
+            messages: letters
+                .chars()
+                .map(|letter| Message::new(role(letter), ""))
+                .collect(),
+        };
+        let mut past: Vec<_> = turns.split(' ').map(turn).collect();
+        let own = past.pop().unwrap();
+        cuts(&past, &own.messages)
+    }
+
     #[test]
     fn the_result_of_a_tool_stays_with_its_call() {
-        let past = [Role::User, Role::Tool, Role::User].map(|role| Past {
-            turn: TurnId(1),
-            messages: vec![Message::new(role, "")],
-        });
-        assert_eq!(cuts(&past, &[Message::new(Role::Tool, "")]), [0, 2]);
+        assert_eq!(cuts_of("ua ta ua t"), [0, 2]);
+    }
+
+    #[test]
+    fn what_the_user_has_added_since_the_last_answer_stays() {
+        assert_eq!(cuts_of("ua ua u"), [0, 1, 2]);
+        assert_eq!(cuts_of("ua uau  u u"), [0, 1]);
+        assert_eq!(cuts_of("u u"), [0]);
     }
 }

@@ -252,6 +252,10 @@ fn encode(served: &Served, inputs: Inputs) -> Result<(Vec<Token>, Vec<u32>, Omit
     };
     let (mut all, mut lengths) = (Vec::new(), Vec::with_capacity(inputs.texts.len()));
     let mut omitted = Omitted::default();
+    if inputs.instruction().is_some_and(|text| !text.is_empty()) && !served.text.reads_instruction()
+    {
+        omitted.add("instruction", "unsupported");
+    }
     let room = cut.unwrap_or(context);
     let mut queries = Vec::new();
     for (at, input) in inputs.texts[..inputs.queries].iter().enumerate() {

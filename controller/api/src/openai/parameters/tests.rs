@@ -44,17 +44,19 @@ fn errors_about_invalid_values_name_the_field() {
     );
     check(r#"{"max_tokens": 6000.5}"#, "max_tokens", "6000.5");
     check(r#"{"seed": "x"}"#, "seed", "invalid type");
-    check(r#"{"stop": ""}"#, "stop", "0 bytes");
-    check(r#"{"stop": ["a", ""]}"#, "stop", "0 bytes");
     check(r#"{"stop": 5}"#, "stop", "a string or an array");
     check(r#"{"stop": [5]}"#, "stop[0]", "invalid type");
-    check(&format!(r#"{{"stop": {:?}}}"#, vec!["x"; 17]), "stop", "17");
+    check(&format!(r#"{{"stop": {:?}}}"#, vec!["x"; 65]), "stop", "65");
     check(r#"{"stream": "yes"}"#, "stream", "invalid type");
-    check(
-        r#"{"stream_options": {"include_usage": true}}"#,
-        "stream_options",
-        "only allowed with",
-    );
+}
+
+#[test]
+fn harmless_values_that_clients_send_are_accepted() {
+    let body =
+        r#"{"stop": ["", "a"], "stream_options": {"include_usage": true}, "verbosity": "low"}"#;
+    let options = options(body).unwrap();
+    assert_eq!(options.stops, ["a"]);
+    assert!(!options.include_usage);
 }
 
 #[test]

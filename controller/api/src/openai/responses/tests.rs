@@ -134,15 +134,13 @@ fn fields_become_options() {
 
 #[test]
 fn what_is_not_supported_is_refused_by_name() {
-    let message = |content: Value| json!([{"role": "user", "content": content}]);
-    let file = json!([{"type": "input_text", "text": "a"}, {"type": "input_file", "file_id": "f"}]);
     for (field, more) in [
         ("input", json!({})),
-        ("conversation", json!({"conversation": "conv_1"})),
+        ("store", json!({"conversation": "conv_1", "store": false})),
         ("store", json!({"background": true, "store": false})),
         ("messages", json!({"messages": []})),
-        ("max_tokens", json!({"max_tokens": 5})),
-        ("stop", json!({"stop": "x"})),
+        ("max_tokens", json!({"max_tokens": 0})),
+        ("stop", json!({"stop": 5})),
         ("text.verbosity", json!({"text": {"verbosity": "loud"}})),
         (
             "text.format.type",
@@ -163,7 +161,6 @@ fn what_is_not_supported_is_refused_by_name() {
         ("metadata", json!({"metadata": {"a": 1}})),
         ("temperature", json!({"temperature": 3})),
         ("max_output_tokens", json!({"max_output_tokens": 0})),
-        ("input[0].content[1].type", json!({"input": message(file)})),
         ("input[0].role", json!({"input": [{"content": "a"}]})),
         (
             "input[0].id",
