@@ -92,7 +92,7 @@ class Withdrawn(Keys):
         bearer, pair, rotated = self.key(ADMIN), self.key("--pair"), self.key("--pair")
         narrowed, widened, expired = self.key(), self.key("--operations chat"), self.key(ADMIN)
         calls = [
-            (401, pair if " /api/" in route else bearer, route, None if "GET" in route else {})
+            (401, pair if " /api/v1/" in route else bearer, route, None if "GET" in route else {})
             for route in self.routes()
         ]
         # A search waits for the disk, so the controller will still know these keys after its restart.

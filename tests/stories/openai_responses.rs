@@ -66,7 +66,7 @@ for name, more in [("content", {}), ("summary", {"reasoning": {"summary": "auto"
     out[name] = [final.output[0].type, len(part.text) > 0, [kind for kind in types if "reasoning" in kind]]
 
 try:
-    api.create(**ask(conversation="conv_1"))
+    api.create(**ask(conversation="conv_1", background=True))
 except openai.BadRequestError as error:
     out["refused"] = error.param
 print(json.dumps(out))
@@ -122,6 +122,6 @@ fn the_real_openai_client_gets_responses() {
     assert_eq!(out["content"], thought(text), "{out}");
     assert_eq!(out["summary"][2].as_array().unwrap().len(), 4, "{out}");
     assert_eq!(out["summary"][1], true, "{out}");
-    assert_eq!(out["refused"], "conversation", "{out}");
+    assert_eq!(out["refused"], "background", "{out}");
     site.finish(&[]);
 }

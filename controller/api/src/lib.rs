@@ -6,7 +6,6 @@
 
 mod anthropic;
 mod content;
-mod dates;
 mod images;
 mod listener;
 mod ollama;

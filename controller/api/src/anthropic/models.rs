@@ -1,9 +1,8 @@
 //! Adds what Anthropic's clients expect to OpenAI's descriptions of models, which have the same routes.
 
 use axum::http::HeaderMap;
+use izar_state::calendar::format_time;
 use serde_json::Value;
-
-use crate::dates::rfc3339;
 
 /// Completes a model or a list of them, if the request comes from one of these clients.
 pub fn adapt(headers: &HeaderMap, json: Vec<u8>) -> Vec<u8> {
@@ -27,5 +26,5 @@ pub fn adapt(headers: &HeaderMap, json: Vec<u8>) -> Vec<u8> {
 fn complete(model: &mut Value) {
     model["type"] = "model".into();
     model["display_name"] = model["id"].clone();
-    model["created_at"] = rfc3339(model["created"].as_u64().unwrap_or(0)).into();
+    model["created_at"] = format_time(1000 * model["created"].as_u64().unwrap_or(0)).into();
 }

@@ -7,10 +7,10 @@ use izar_inference::cursor::Cursor;
 use izar_inference::error::Error;
 use izar_inference::generation::Piece;
 use izar_inference::output::{self, Answer, Call, Choice, Ending, Events, Head};
+use izar_state::calendar::format_time;
 use izar_text::reply::Kind;
 use serde_json::{Value, json};
 
-use crate::dates::rfc3339;
 use crate::openai::logprobs;
 
 /// Which route an answer is for.
@@ -176,7 +176,7 @@ impl Events for Writer {
 
 /// An object with a choice's text and thinking.
 fn content(form: Form, model: &str, created: u64, choice: &Choice) -> Value {
-    let mut object = json!({"model": model, "created_at": rfc3339(created)});
+    let mut object = json!({"model": model, "created_at": format_time(1000 * created)});
     let holder = match form {
         Form::Chat => {
             object["message"] = json!({"role": "assistant", "content": choice.text});

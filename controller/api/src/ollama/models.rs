@@ -11,13 +11,13 @@ use izar_gateway::response::json;
 use izar_inference::error::Error;
 use izar_inference::health::Health;
 use izar_inference::models::{self, Models};
+use izar_state::calendar::format_time;
 use izar_state::{Deployment, Model};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::model_name;
-use crate::dates::rfc3339;
 
 /// The release of Ollama whose API this follows. Clients decide by it what they may send.
 pub const VERSION: &str = "0.12.11";
@@ -85,7 +85,7 @@ pub async fn show(handles: Arc<Handles>, taken: Taken) -> Answered {
     let shown = json!({
         "modelfile": "", "parameters": "", "template": text.description().chat_template.as_deref().unwrap_or_default(),
         "details": details(model), "model_info": info, "capabilities": Value::from_iter(capabilities),
-        "modified_at": rfc3339(model.registered.ms() / 1000),
+        "modified_at": format_time(model.registered.ms()),
     });
     Ok(json(shown.to_string()))
 }
@@ -111,7 +111,7 @@ fn list(handles: &Handles, taken: &Taken, is_wanted: impl Fn(&Deployment) -> boo
         // Clients add this tag to a name before they look it up.
         let name = format!("{name}:latest");
         listed.push(json!({
-            "name": name, "model": name, "modified_at": rfc3339(model.registered.ms() / 1000),
+            "name": name, "model": name, "modified_at": format_time(model.registered.ms()),
             "size": manifest.files.iter().map(|file| file.bytes).sum::<u64>(),
             "digest": model.revision.to_string(), "details": details(model),
         }));
