@@ -36,7 +36,11 @@ class OpenWebUI(Cluster):
 
     def test_it_connects_as_to_ollama(self):
         url, key = self.ready["plaintext_endpoint"], self.ready["key"]
-        connection = {"OLLAMA_BASE_URL": url, "OLLAMA_API_CONFIGS": json.dumps({"0": {"key": key}}), "ENABLE_OPENAI_API": "false"}
+        connection = {
+            "OLLAMA_BASE_URL": url,
+            "OLLAMA_API_CONFIGS": json.dumps({"0": {"key": key}}),
+            "ENABLE_OPENAI_API": "false",
+        }
         self.use("ollama", "smol:latest", connection | {"RAG_OLLAMA_BASE_URL": url, "RAG_OLLAMA_API_KEY": key})
 
     def use(self, kind, model, connection):
@@ -46,15 +50,23 @@ class OpenWebUI(Cluster):
         def ask(question, **more):
             body = {"model": model, "messages": [{"role": "user", "content": question}], "stream": True, **more}
             answer = page.post("/api/chat/completions", json=body | {"params": {"temperature": 0, "max_tokens": 60}})
-            events = [json.loads(line[6:]) for line in answer.raise_for_status().text.splitlines() if line.startswith("data: {")]
-            text = "".join(choice["delta"].get("content") or "" for event in events for choice in event.get("choices", []))
+            events = [
+                json.loads(line[6:])
+                for line in answer.raise_for_status().text.splitlines()
+                if line.startswith("data: {")
+            ]
+            text = "".join(
+                choice["delta"].get("content") or "" for event in events for choice in event.get("choices", [])
+            )
             return text or answer.text
 
         self.assertIn("Paris", ask("What is the capital of France?"))
 
         question = "What is the daily dose of Velotrin?"
         self.assertNotIn("35 mg", ask(question))
-        upload = page.post("/api/v1/files/?process_in_background=false", files={"file": (LEAFLET.name, LEAFLET.read_bytes())})
+        upload = page.post(
+            "/api/v1/files/?process_in_background=false", files={"file": (LEAFLET.name, LEAFLET.read_bytes())}
+        )
         answer = ask(question, files=[{"type": "file", "id": upload.raise_for_status().json()["id"]}])
         self.assertRegex(answer, r"^(?!data:).*\b35 ?mg")
 
@@ -67,10 +79,14 @@ class OpenWebUI(Cluster):
         folder = self.folder / kind
         folder.mkdir()
         settings = {
-            "DATA_DIR": str(folder), "WEBUI_SECRET_KEY": "for a test " * 5, "OFFLINE_MODE": "true",
-            "RAG_EMBEDDING_ENGINE": kind, "RAG_EMBEDDING_MODEL": "minilm",
+            "DATA_DIR": str(folder),
+            "WEBUI_SECRET_KEY": "for a test " * 5,
+            "OFFLINE_MODE": "true",
+            "RAG_EMBEDDING_ENGINE": kind,
+            "RAG_EMBEDDING_MODEL": "minilm",
             # The default template and rewritten queries are beyond so small a model.
-            "RAG_TEMPLATE": "{{CONTEXT}}\n\n", "ENABLE_RETRIEVAL_QUERY_GENERATION": "false",
+            "RAG_TEMPLATE": "{{CONTEXT}}\n\n",
+            "ENABLE_RETRIEVAL_QUERY_GENERATION": "false",
         }
         line = [Path(sys.executable).with_name("open-webui"), "serve", "--host", "127.0.0.1", "--port", str(PORT)]
         server = subprocess.Popen(line, cwd=folder, env=os.environ | settings | connection)

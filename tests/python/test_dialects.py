@@ -15,7 +15,12 @@ SEED = 7
 WORDS = ["120", "80", "bed 1", "2 tablets", "每日两次", "<|user|>", " a ", "x\ny"]
 TOOL = {"name": "look", "description": "Looks.", "parameters": {"type": "object", "properties": {}}}
 LEAFLET = (ROOT / "docs/examples/pharmacy.pdf").read_bytes()
-ROUTES = {"chat": "/v1/chat/completions", "responses": "/v1/responses", "anthropic": "/v1/messages", "ollama": "/api/chat"}
+ROUTES = {
+    "chat": "/v1/chat/completions",
+    "responses": "/v1/responses",
+    "anthropic": "/v1/messages",
+    "ollama": "/api/chat",
+}
 
 
 def conversation(rng, pictures):
@@ -65,9 +70,14 @@ def body(dialect, messages, tokens=6):
             function = {"name": "look", "arguments": {} if dialect == "ollama" else "{}"}
             forms = {
                 "responses": {"type": "function_call", "call_id": call_id, **function},
-                "anthropic": {"role": "assistant", "content": [{"type": "tool_use", "id": call_id, "name": "look", "input": {}}]},
+                "anthropic": {
+                    "role": "assistant",
+                    "content": [{"type": "tool_use", "id": call_id, "name": "look", "input": {}}],
+                },
             }
-            written.append(forms.get(dialect, {"role": "assistant", "tool_calls": [{"id": call_id, "function": function}]}))
+            written.append(
+                forms.get(dialect, {"role": "assistant", "tool_calls": [{"id": call_id, "function": function}]})
+            )
             continue
         content = parts[0] if dialect == "ollama" else [part(dialect, role, one) for one in parts]
         if (dialect, role) == ("anthropic", "system"):
@@ -75,7 +85,10 @@ def body(dialect, messages, tokens=6):
         elif role == "tool":
             forms = {
                 "responses": {"type": "function_call_output", "call_id": call_id, "output": content},
-                "anthropic": {"role": "user", "content": [{"type": "tool_result", "tool_use_id": call_id, "content": content}]},
+                "anthropic": {
+                    "role": "user",
+                    "content": [{"type": "tool_result", "tool_use_id": call_id, "content": content}],
+                },
             }
             written.append(forms.get(dialect, {"role": "tool", "tool_call_id": call_id, "content": content}))
         else:
@@ -85,10 +98,26 @@ def body(dialect, messages, tokens=6):
     anthropic_tool = {"name": "look", "description": "Looks.", "input_schema": TOOL["parameters"]}
     return {
         "chat": {"messages": written, "tools": tools, "max_tokens": tokens, "temperature": 0},
-        "responses": {"input": written, "tools": [{"type": "function", **TOOL}], "max_output_tokens": tokens, "temperature": 0},
-        "anthropic": {"system": system, "messages": written, "tools": [anthropic_tool], "max_tokens": tokens, "temperature": 0,
-                      "thinking": {"type": "adaptive"}},
-        "ollama": {"messages": written, "tools": tools, "stream": False, "options": {"num_predict": tokens, "temperature": 0}},
+        "responses": {
+            "input": written,
+            "tools": [{"type": "function", **TOOL}],
+            "max_output_tokens": tokens,
+            "temperature": 0,
+        },
+        "anthropic": {
+            "system": system,
+            "messages": written,
+            "tools": [anthropic_tool],
+            "max_tokens": tokens,
+            "temperature": 0,
+            "thinking": {"type": "adaptive"},
+        },
+        "ollama": {
+            "messages": written,
+            "tools": tools,
+            "stream": False,
+            "options": {"num_predict": tokens, "temperature": 0},
+        },
     }[dialect]
 
 
@@ -102,7 +131,10 @@ class Models(Cluster):
         for golden in cls.SERVED:
             folder = shutil.copytree(GOLDEN / golden, cls.folder / golden)
             if not golden.startswith("bert"):
-                edit(folder / "config.json", lambda config: config.get("text_config", config).update(max_position_embeddings=4096))
+                edit(
+                    folder / "config.json",
+                    lambda config: config.get("text_config", config).update(max_position_embeddings=4096),
+                )
             if golden == "deepseek-v4":
                 edit(folder / "tokenizer.json", add_markers)
             cls.izar(f"models import {folder} --name {golden}")
@@ -138,8 +170,12 @@ class Meaning(Models):
             messages.insert(0, ("system", [f"Conversation {number}."]))
             rng.shuffle(dialects)
             with self.subTest(seed=SEED, number=number, dialects=dialects):
-                answers = [self.ask(ROUTES[name], model=model, store=False, **body(name, messages, 1)) for name in dialects]
-                self.assertEqual([one.headers["x-izar-cache"] for one in answers], ["miss"] + ["hit"] * (len(dialects) - 1))
+                answers = [
+                    self.ask(ROUTES[name], model=model, store=False, **body(name, messages, 1)) for name in dialects
+                ]
+                self.assertEqual(
+                    [one.headers["x-izar-cache"] for one in answers], ["miss"] + ["hit"] * (len(dialects) - 1)
+                )
 
     def test_parts_are_separated_as_the_vendor_does_and_stay_so_when_they_are_stored(self):
         parts = [("user", ["120", "80"])]
@@ -147,13 +183,17 @@ class Meaning(Models):
         self.assertIn("120\n\n80", self.prompt("deepseek-v4", parts))
         conversation = self.ask("/v1/conversations").json()["id"]
         self.ask("/v1/responses", model="qwen3", conversation=conversation, **body("responses", parts))
-        self.assertEqual(self.openai().conversations.items.list(conversation, order="asc").data[0].content[0].text, "120\n80")
+        self.assertEqual(
+            self.openai().conversations.items.list(conversation, order="asc").data[0].content[0].text, "120\n80"
+        )
 
     def test_deepseeks_names_choose_whether_the_model_thinks(self):
         for name, end in (("deepseek-chat", "</think>"), ("deepseek-reasoner", "<think>")):
             self.izar(f"models alias {name} deepseek-v4")
             self.assertTrue(self.prompt(name, [("user", ["Hi"])]).endswith(end), name)
-        self.assertTrue(self.prompt("deepseek-chat", [("user", ["Hi"])], thinking={"type": "enabled"}).endswith("<think>"))
+        self.assertTrue(
+            self.prompt("deepseek-chat", [("user", ["Hi"])], thinking={"type": "enabled"}).endswith("<think>")
+        )
 
     def test_a_file_is_read_or_refused_and_only_an_old_one_is_left_out(self):
         question, code = ("user", ["Dose?"]), "def f():\n    a = 1\n\n    return a"
@@ -166,7 +206,10 @@ class Meaning(Models):
                 refusal = self.ask(ROUTES[dialect], 400, model="qwen3", **body(dialect, [("user", [bad]), question]))
                 self.assertRegex(refusal.json()["error"]["message"], rf"\[0\]\.content\[0\].*{words}")
                 old = [("user", [bad]), ("assistant", ["Hm."]), question]
-                self.assertIn("[0].content[0]=", self.ask(ROUTES[dialect], model="qwen3", **body(dialect, old)).headers["x-izar-omitted"])
+                self.assertIn(
+                    "[0].content[0]=",
+                    self.ask(ROUTES[dialect], model="qwen3", **body(dialect, old)).headers["x-izar-omitted"],
+                )
 
         small = {"mm_processor_kwargs": {"max_pixels": 4096}}
         self.assertIn("<|image_pad|>", self.prompt("qwen3-vl", [("user", [scan])], **small))
@@ -179,10 +222,18 @@ class Meaning(Models):
 
     def test_an_image_is_scaled_as_the_client_asks(self):
         def placeholders(**settings):
-            return self.prompt("qwen3-vl", [("user", [noise(1, 200, 200)])], mm_processor_kwargs=settings).count("<|image_pad|>")
+            return self.prompt("qwen3-vl", [("user", [noise(1, 200, 200)])], mm_processor_kwargs=settings).count(
+                "<|image_pad|>"
+            )
 
         self.assertLess(placeholders(max_pixels=1024), placeholders())
-        self.ask("/tokenize", 400, model="qwen3-vl", mm_processor_kwargs={"do_resize": False}, **body("chat", [("user", ["a"])]))
+        self.ask(
+            "/tokenize",
+            400,
+            model="qwen3-vl",
+            mm_processor_kwargs={"do_resize": False},
+            **body("chat", [("user", ["a"])]),
+        )
 
     def test_only_the_markers_of_an_ocr_prompt_become_tokens(self):
         def names(text):
@@ -201,7 +252,9 @@ class Meaning(Models):
         self.ask("/v1/responses", 400, **request)
         cut = self.ask("/v1/responses", truncation="auto", **request)
         self.assertEqual((cut.headers["x-izar-omitted"], cut.json()["truncation"]), ("input=truncated", "auto"))
-        self.assertEqual(self.ask("/api/chat", model="qwen3", **body("ollama", long)).headers["x-izar-omitted"], "messages=truncated")
+        self.assertEqual(
+            self.ask("/api/chat", model="qwen3", **body("ollama", long)).headers["x-izar-omitted"], "messages=truncated"
+        )
         self.ask("/api/chat", 400, model="qwen3", truncate=False, **body("ollama", long))
 
         half = {"model": "qwen3", "input": "~" * 2100, "max_output_tokens": 1}
@@ -226,17 +279,27 @@ class Routes(Models):
 
     def test_deepseeks_addresses_lead_to_the_same_routes(self):
         hello = {"model": "echo", "max_tokens": 2, "messages": [{"role": "user", "content": "Hello"}]}
-        for path in ("/chat/completions", "/beta/chat/completions", "/anthropic/v1/messages", "/anthropic/v1/messages/count_tokens"):
+        for path in (
+            "/chat/completions",
+            "/beta/chat/completions",
+            "/anthropic/v1/messages",
+            "/anthropic/v1/messages/count_tokens",
+        ):
             self.ask(path, **hello)
         usage = self.ask("/beta/completions", model="scripted", prompt="def f(", suffix=")").json()["usage"]
         self.assertEqual(usage["prompt_cache_hit_tokens"] + usage["prompt_cache_miss_tokens"], usage["prompt_tokens"])
         headers = {"x-api-key": self.ready["key"], "anthropic-version": "2023-06-01"}
-        self.assertEqual(self.http.get(self.endpoints[0] + "/anthropic/v1/models", headers=headers).json()["data"][0]["type"], "model")
+        self.assertEqual(
+            self.http.get(self.endpoints[0] + "/anthropic/v1/models", headers=headers).json()["data"][0]["type"],
+            "model",
+        )
         self.assertTrue(self.http.get(self.endpoints[0] + "/user/balance", headers=headers).json()["is_available"])
 
     def test_a_stop_string_may_name_a_special_token(self):
         def text(**fields):
-            [choice] = self.ask("/v1/completions", model="scripted", prompt="<|fim_middle|>", max_tokens=3, **fields).json()["choices"]
+            [choice] = self.ask(
+                "/v1/completions", model="scripted", prompt="<|fim_middle|>", max_tokens=3, **fields
+            ).json()["choices"]
             return choice["text"], choice["finish_reason"]
 
         self.assertEqual(text(), ("a + b and on", "length"))
@@ -250,7 +313,12 @@ class Routes(Models):
         lines = [json.loads(line) for line in streamed.text.splitlines()]
         [said] = [line["message"] for line in lines if "tool_calls" in line["message"]]
         self.assertEqual((said["tool_calls"][0]["function"]["arguments"], lines[-1]["done"]), ({"city": "Paris"}, True))
-        self.assertEqual(self.ask("/api/generate", model="echo", prompt="a", tools=tools, options={"num_predict": 1}).headers["x-izar-omitted"], "tools=unsupported")
+        self.assertEqual(
+            self.ask("/api/generate", model="echo", prompt="a", tools=tools, options={"num_predict": 1}).headers[
+                "x-izar-omitted"
+            ],
+            "tools=unsupported",
+        )
         record = until(lambda: self.izar(f"explain {streamed.headers['x-request-id']}")["record"])
         self.assertIn("/api/chat", json.dumps(record))
 

@@ -81,7 +81,8 @@ EXACT = {
     "calls of a message in Ollama's format": (
         "at most {} calls",
         lambda t, n: t.post(
-            "/api/chat", {"model": "none", "messages": [{"role": "assistant", "tool_calls": [{"function": {"name": "f"}}] * n}]}
+            "/api/chat",
+            {"model": "none", "messages": [{"role": "assistant", "tool_calls": [{"function": {"name": "f"}}] * n}]},
         ),
     ),
     "body of an upload": ("limit of {} bytes", lambda t, n: t.post("/v1/files", bytes(n))),
@@ -318,7 +319,10 @@ class Calls(Cluster):
         return self.chat(model=model, messages=[drawn.user(*[drawn.noise(1, 1, 1)] * images)])
 
     def attach(self, *texts):
-        files = [{"filename": "a.txt", "file_data": f"data:text/plain;base64,{b64encode(text.encode()).decode()}"} for text in texts]
+        files = [
+            {"filename": "a.txt", "file_data": f"data:text/plain;base64,{b64encode(text.encode()).decode()}"}
+            for text in texts
+        ]
         return self.chat(messages=[{"role": "user", "content": [{"type": "file", "file": file} for file in files]}])
 
     def ask(self, route, **fields):

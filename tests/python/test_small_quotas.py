@@ -25,7 +25,9 @@ class SmallQuotas(Cluster):
     def test_a_retry_and_a_resumed_stream_keep_the_limit(self):
         key, once = self.change("keys create --tokens-per-day 200"), {"Idempotency-Key": "k"}
         first = self.chat(key, headers=once, ignore_eos=True)
-        self.assertEqual((first.json()["usage"]["total_tokens"], first.headers["x-izar-omitted"]), (100, "max_tokens=quota"))
+        self.assertEqual(
+            (first.json()["usage"]["total_tokens"], first.headers["x-izar-omitted"]), (100, "max_tokens=quota")
+        )
         self.assertEqual(self.chat(key, 1, headers=once, ignore_eos=True).json(), first.json())
 
         def events(answer):
