@@ -33,6 +33,7 @@ class Conversations(Sites):
         self.assertGreater(first.usage.input_tokens, len(SECRET))
         self.respond(here, "aside", previous_response_id=first.id)
         here.conversations.update(made, metadata={"ward": "4"})
+        self.assertRaises(openai.BadRequestError, here.post, f"/conversations/{made}", body={}, cast_to=object)
         [added] = here.conversations.items.create(made, items=[{"role": "assistant", "content": "noted"}]).data
 
         self.settle()

@@ -116,7 +116,7 @@ async fn show(handles: Arc<Handles>, taken: Taken) -> Answered {
 async fn update(handles: Arc<Handles>, taken: Taken) -> Answered {
     let id = turn_of(segment(&taken, 1))?;
     let Change { metadata, .. } = body::parse(&taken.body)?;
-    let metadata = metadata.unwrap_or_default();
+    let metadata = metadata.ok_or_else(|| Error::required("metadata"))?;
     let change = Change {
         items: None,
         metadata: Some(metadata.clone()),
