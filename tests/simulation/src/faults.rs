@@ -34,8 +34,8 @@ const ELECT_WITHIN: Duration = Duration::from_secs(120);
 const FIRST_ENTRIES: u64 = 5;
 /// How long an old copy may take to rejoin on a healthy site, and the site to become healthy before.
 const REJOIN_WITHIN: Duration = Duration::from_secs(90);
-/// Long enough for a starting controller to find that no other one answers.
-const ASK_ALL_WITHIN: Duration = Duration::from_secs(8);
+/// Long enough for a starting controller to find that no other one answers. It asks them twice, for 9 s each.
+const ASK_ALL_WITHIN: Duration = Duration::from_secs(25);
 
 macro_rules! faults {
     ($($(#[$doc:meta])* $name:ident,)*) => {
