@@ -35,10 +35,10 @@ pub enum Role {
 pub struct Message {
     pub role: Role,
     pub content: String,
-    /// Where each further part begins in `content`, if the client sent several. It is not stored.
+    /// Where each further part begins in `content`, until the parts are joined. It is not stored.
     #[serde(skip)]
     pub seams: Vec<usize>,
-    /// Its images, by their places in `content`. They are not part of its encoding.
+    /// Its images and unread files, by their places in `content`. They are not part of its encoding.
     #[serde(skip)]
     pub attachments: Vec<Attachment>,
     /// What the model thought before it wrote `content`.
@@ -53,15 +53,6 @@ pub struct Message {
 }
 
 impl Message {
-    /// The content in the parts that the client sent.
-    pub fn parts(&self) -> Vec<&str> {
-        let bounds = [&[0], &self.seams[..], &[self.content.len()]].concat();
-        bounds
-            .windows(2)
-            .map(|part| &self.content[part[0]..part[1]])
-            .collect()
-    }
-
     /// A message of text alone.
     pub fn new(role: Role, content: impl Into<String>) -> Self {
         Self {
