@@ -38,7 +38,7 @@ fn every_form_gives_the_same_conversation() {
             {"role": "system", "content": "s"},
             {"role": "user", "content": "q"},
             {"role": "assistant", "content": "a", "weight": 1.0, "tool_calls": []},
-            {"role": "user", "content": [{"type": "text", "text": "add\n"}, {"type": "text", "text": "2 2"}]},
+            {"role": "user", "content": [{"type": "text", "text": "add"}, {"type": "text", "text": "2 2"}]},
             {"role": "assistant", "content": "4"},
         ]}),
         json!({"system": "s", "history": [["q", "a"]], "instruction": "add", "input": "2 2", "output": 4}),
