@@ -111,6 +111,28 @@ class Release(unittest.TestCase):
         copy.with_name(copy.name + ".sig").unlink()
         self.refused(copy, self.signers, "allowed signers")
 
+    def test_ssh_keygen_s_own_error_is_shown(self):
+        copy = self.copy("empty-signature")
+        copy.with_name(copy.name + ".sig").write_text("no signature")
+        self.refused(copy, self.signers, "ssh-keygen says: Couldn't parse signature")
+
+    def test_an_old_or_missing_openssh_is_named_and_the_release_is_not_called_forged(self):
+        tools = self.folder / "tools"
+        tools.mkdir()
+
+        def verify(path):
+            command = [HERE / "verify", self.tarball, self.signers]
+            return subprocess.run(command, env={"PATH": path}, capture_output=True, text=True, check=False)
+
+        self.assertIn("cannot be checked without ssh-keygen", verify(str(tools)).stderr)
+        for version, is_enough in (("7.4", False), ("8.0", False), ("8.1", False), ("8.2", True), ("10.0", True)):
+            (tools / "ssh").write_text(f"#!/bin/sh\necho 'OpenSSH_{version}p1, OpenSSL 1.1.1k  FIPS 25 Mar 2021' >&2\n")
+            (tools / "ssh").chmod(0o755)
+            said = verify(f"{tools}:{os.environ['PATH']}")
+            self.assertEqual(said.returncode, 0 if is_enough else 1, said)
+            self.assertEqual(f"cannot be checked with OpenSSH {version}; use" in said.stderr, not is_enough, said)
+            self.assertNotIn("not signed", said.stderr)
+
     def test_the_same_inputs_give_the_same_bytes(self):
         self.addCleanup(os.umask, os.umask(0o077))
         package, tarball = build.release(self.programs, self.folder / "two", self.key)
