@@ -54,6 +54,13 @@
       ansible.builtin.include_role:
         name: gpu
       when: inventory_hostname in groups['agents'] | default([])
+    - name: Check that no model would stop
+      ansible.builtin.include_role:
+        name: agent
+        tasks_from: outage
+      vars:
+        agent_gets_certificate: "{{ pki_agent_differs }}"
+      when: inventory_hostname in groups['agents'] | default([])
 
 - name: Install a controller
   hosts: added_controller

@@ -5,6 +5,9 @@
 # With your own CA (pki_external), put its new files in place first. Replacing the CA takes three runs (docs/bare-metal.md).
 #
 # The old certificates stay valid until they expire. If a key may have leaked, add -e pki_revoke=true, and --limit to the host.
+#
+# A model whose only replica fits on no other agent would stop during the restart. Such a run is refused, unless you add
+# -e agent_accept_outage=true.
 ---
 - name: Check everything before changing anything
   hosts: controllers:agents
@@ -26,6 +29,14 @@
       loop_control:
         loop_var: pki_role
       when: inventory_hostname in groups[pki_role ~ 's'] | default([])
+    - name: Check that no model would stop
+      ansible.builtin.include_role:
+        name: agent
+        tasks_from: outage
+      vars:
+        agent_gets_release: false
+        agent_gets_certificate: "{{ pki_agent_differs or not pki_external | default(false) | bool }}"
+      when: inventory_hostname in groups['agents'] | default([])
 
 - name: Install new certificates on controllers
   hosts: controllers

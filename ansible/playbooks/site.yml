@@ -1,5 +1,8 @@
 # Installs a cluster on bare servers, or brings an existing one in line with the inventory. A second run changes nothing.
 # Daemons that need a restart are drained and restarted one at a time. To install another version, use upgrade.yml.
+#
+# A model whose only replica fits on no other agent would stop during the restart. Such a run is refused, unless you add
+# -e agent_accept_outage=true.
 ---
 - name: Check everything before changing anything
   hosts: controllers:agents
@@ -33,6 +36,13 @@
       ansible.builtin.include_role:
         name: gpu
       when: inventory_hostname in groups['agents']
+    - name: Check that no model would stop
+      ansible.builtin.include_role:
+        name: agent
+        tasks_from: outage
+      vars:
+        agent_gets_certificate: "{{ pki_agent_differs }}"
+      when: inventory_hostname in groups['agents'] | default([])
 
 - name: Create the CA and the secrets
   hosts: controllers

@@ -4,6 +4,9 @@
 #
 # Run it from the new release's folder, with your existing inventory. With `-e upgrade_hold_level=true`, the feature level
 # stays where it is, so that you can roll back until you run release_level.yml.
+#
+# A model whose only replica fits on no other agent would stop during the restart. Such a run is refused, unless you add
+# -e agent_accept_outage=true.
 ---
 - name: Check everything before changing anything
   hosts: controllers:agents
@@ -41,6 +44,11 @@
       ansible.builtin.include_role:
         name: gpu
       when: inventory_hostname in groups['agents']
+    - name: Check that no model would stop
+      ansible.builtin.include_role:
+        name: agent
+        tasks_from: outage
+      when: inventory_hostname in groups['agents'] | default([])
 
 - name: Find the leader
   hosts: controllers
@@ -82,6 +90,13 @@
   any_errors_fatal: true
   roles:
     - role: base
+  tasks:
+    - name: Free older secrets from the state of Secure Boot
+      ansible.builtin.include_role:
+        name: pki
+        tasks_from: unbind
+      vars:
+        pki_must_open: true
 
 - name: Upgrade the controllers, the leader last
   hosts: upgrade_first:upgrade_last

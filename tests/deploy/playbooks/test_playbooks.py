@@ -421,11 +421,13 @@ class Playbooks(unittest.TestCase):
             self.assertNotEqual(status, 0, said)
             self.assertIn("a1: no controller of site here answers and knows a leader", said)
 
-    def drained(self, refusal="", planned=0, **variables):
+    def drained(self, refusal="", planned=0, blocked="", **variables):
         """How a drain of a1 ends, and which requests the controllers got."""
-        agents = json.dumps({"agents": [{"agent": "a1", "planned": planned}]})
+        workers = [{"agent": "a1", "state": "ready", "retiring": False}] * planned
+        model = {"name": "qwen", "wanted": 1, "unmet": blocked, "blocked": blocked, "workers": workers}
+        listed = json.dumps({"agents": [], "deployments": [model]})
         self.izar(f"""echo "$*" >> {self.folder}/asked
-            case "$*" in *drain*) [ -z "{refusal}" ] || {{ echo "{refusal}" >&2; exit 1; }};; *agents\\ list) echo '{agents}';; esac""")
+            case "$*" in *drain*) [ -z "{refusal}" ] || {{ echo "{refusal}" >&2; exit 1; }};; *list) echo '{listed}';; esac""")
         (self.folder / "asked").unlink(missing_ok=True)
         known = {"agent_speaker": "c1", "agent_drain_s": 1, **variables}
         drain = {"ansible.builtin.include_role": {"name": "agent", "tasks_from": "drain"}, "vars": known}
@@ -441,6 +443,31 @@ class Playbooks(unittest.TestCase):
         self.assertIn("a1: not empty after 1 s, so it was left in service", said)
         self.assertEqual(self.drained(planned=1, agent_takes_back="cordon")[1], [ask, "agents cordon a1"])
         self.assertEqual(self.drained(planned=1, agent_waits=True)[:2], (False, []), "an operator's is waited for")
+
+    def test_a_model_that_cannot_move_stays_only_if_that_is_accepted(self):
+        full = {"planned": 1, "blocked": "a2: has no GPU left", "agent_drain_s": 600}
+        for stays, words in (
+            ({}, "these models have no room on another agent: qwen (a2: has no GPU left). Add room"),
+            ({"agent_may_stay": "spare"}, "qwen (a2: has no GPU left). Add a replica or room on another agent"),
+        ):
+            ended, asked, said = self.drained(**full, **stays)
+            self.assertEqual((ended, asked[1:]), (False, ["agents uncordon a1"]), said)
+            self.assertIn(words, said)
+        ended, asked, said = self.drained(**full, agent_may_stay="all")
+        self.assertEqual((ended, asked[1:]), (True, []), said)
+        self.assertIn("these models cannot move, so they restart in place: qwen", said)
+
+    def test_a_site_may_have_as_many_controllers_as_the_product_allows(self):
+        source = (ANSIBLE.parent / "controller/state/src/cluster/members.rs").read_text()
+        limit = int(re.search(r"pub const LIMIT: usize = (\d+);", source).group(1))
+        release = self.release()
+        del release["cluster_address"], release["controller_member"]
+        look = {"ansible.builtin.include_role": {"name": "base", "tasks_from": "preflight"}}
+        for count in (limit - 1, limit, limit + 2):
+            controllers = {f"c{n}": {**DOWN, "cluster_address": f"192.0.2.{n}", "controller_member": n} for n in range(1, count + 1)}
+            _, said = self.role(inventory(controllers, {}, **release), "c1", look)
+            self.assertEqual(f"site here has {count} controllers" in said, count != limit, said)
+            self.assertEqual("UNREACHABLE" in said, count == limit, "only an accepted inventory gets as far as the host")
 
     def test_an_unknown_agent_counts_as_drained(self):
         ended, _, said = self.drained(refusal="izar: there is no agent a1; see: izar agents list")

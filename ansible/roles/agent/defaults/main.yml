@@ -17,6 +17,9 @@ agent_models_dir: ""
 # Before an agent stops: seconds for running answers to finish before they move, and for the agent to become empty.
 agent_within_s: 30
 agent_drain_s: 600
+# Whether to restart an agent even if a model then has no replica until it has loaded again (-e agent_accept_outage=true).
+# Otherwise such a run is refused.
+agent_accept_outage: false
 # Seconds after a start until the agent must be connected and the replicas ready.
 agent_ready_s: 600
 # The file name of its certificate on the host. A controller on the same host uses node.pem.

@@ -38,6 +38,9 @@ argument_specs:
       agent_drain_s:
         type: int
         description: Seconds for the agent to become empty.
+      agent_accept_outage:
+        type: bool
+        description: Whether to restart an agent even if a model then has no replica until it has loaded again.
       agent_ready_s:
         type: int
         description: Seconds to become ready after a start.
@@ -51,3 +54,4 @@ argument_specs:
   compare: *agent
   speaker: *agent
   preflight: *agent
+  outage: *agent

@@ -7,8 +7,8 @@
       pid=$(systemctl show -p MainPID --value izar-agent)
       began=$({{ cluster_started }} izar-agent)
       readlink "/proc/$pid/exe" || echo none
-      find /etc/izar/agent.toml /etc/izar/pki /etc/systemd/system/izar-agent.* /etc/credstore.encrypted/izar-agent.* \
-        /etc/izar/credentials/agent -type f -newermt "${began:-@0}" 2>/dev/null
+      find /etc/izar/agent.toml /etc/izar/pki/ca.pem /etc/izar/pki/{{ agent_certificate }} /etc/systemd/system/izar-agent.* \
+        /etc/credstore.encrypted/izar-agent.* /etc/izar/credentials/agent -type f -newermt "${began:-@0}" 2>/dev/null
       ls /opt/izar/.emptied 2>/dev/null
   register: agent_runs
   changed_when: false

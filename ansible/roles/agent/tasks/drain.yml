@@ -1,5 +1,6 @@
 # Drains an agent: its replicas and running answers move to others. If they cannot, it fails, says why, and undoes the drain.
 # Needs `agent_speaker` from speaker.yml.
+# `agent_may_stay`: which replicas may stay if they fit nowhere else: none (the default), spare (another one serves) or all.
 # `agent_waits`: an operator is already draining the agent, so this only waits, and leaves the agent drained.
 # `agent_takes_back`: the command that restores the agent's earlier state, uncordon or cordon.
 ---
@@ -27,23 +28,20 @@
   # In check mode, no drain was started.
   when: not ansible_check_mode
   block:
-    - name: Wait until it is empty
-      ansible.builtin.command: izar --json agents list
+    - name: Wait until all that can move has moved
+      agent_drain:
+        agent: "{{ cluster_node }}"
+        may_stay: "{{ agent_may_stay | default('none') }}"
+        limit_s: "{{ agent_drain_s }}"
+        within_s: "{{ agent_within_s }}"
       register: agent_emptied
-      changed_when: false
-      until: >-
-        agent_emptied.rc == 0
-        and (agent_emptied.stdout | from_json).agents | selectattr('agent', 'equalto', cluster_node)
-        | selectattr('planned', 'greaterthan', 0) | length == 0
-      retries: "{{ agent_drain_s }}"
-      delay: 1
+      failed_when: agent_emptied is failed or agent_emptied.refused + agent_emptied.late != []
       delegate_to: "{{ agent_speaker }}"
+    - name: Report the models that restart in place
+      ansible.builtin.debug:
+        msg: "{{ inventory_hostname }}: these models cannot move, so they restart in place: {{ agent_emptied.staying | join(', ') }}"
+      when: agent_emptied.staying | length > 0
   rescue:
-    - name: Find out what keeps it busy
-      ansible.builtin.command: izar models list
-      register: agent_held
-      changed_when: false
-      delegate_to: "{{ agent_speaker }}"
     - name: Undo the drain
       ansible.builtin.command: izar agents {{ agent_takes_back | default('uncordon') }} {{ cluster_node }}
       changed_when: true
@@ -56,5 +54,17 @@
     - name: Fail because the agent cannot be drained
       ansible.builtin.fail:
         msg: >-
-          {{ inventory_hostname }}: not empty after {{ agent_drain_s }} s, so it was left in service. Its replicas need room on
-          other agents: add some, or reduce the replicas of a deployment. {{ agent_held.stdout }}
+          {{ inventory_hostname }}:
+          {% if 'late' not in agent_emptied %}
+          left in service, because its drain could not be watched: {{ agent_emptied.msg }}
+          {% elif agent_emptied.late %}
+          not empty after {{ agent_drain_s }} s, so it was left in service. These models were still moving:
+          {{ agent_emptied.late | join(', ') }}. `izar models list` says why; if they load slowly, raise agent_drain_s
+          {% elif agent_may_stay is defined %}
+          left in service, because {{ agent_outage }}
+          {% else %}
+          left in service, because these models have no room on another agent: {{ agent_stranded | join(', ') }}. Add room, or
+          reduce their replicas with `izar models scale`
+          {% endif %}
+      vars:
+        agent_stranded: "{{ agent_emptied.refused }}"

@@ -88,6 +88,12 @@
     daemon_reload: true
   when: "'yes' in agent_units.stdout_lines"
 
+# After five failed starts, systemd refuses another one for five minutes, even if this run has removed the cause.
+- name: Forget failed starts
+  ansible.builtin.shell:
+    cmd: if systemctl is-failed --quiet izar-agent.service; then systemctl reset-failed izar-agent.service; fi
+  changed_when: false
+
 - name: Start the agent
   ansible.builtin.systemd:
     name: izar-agent.service

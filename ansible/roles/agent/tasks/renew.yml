@@ -1,5 +1,6 @@
 # Restarts an agent whose version, configuration, unit or key has changed. The agent is drained first, and this waits until it
-# serves again. Called for one host at a time.
+# serves again. Called for one host at a time. Replicas that fit nowhere else restart in place, if another one serves meanwhile
+# or agent_accept_outage is set.
 #
 # A file on the host, /opt/izar/.emptied, says that the playbook drained the agent, and whether an operator had cordoned it. So
 # an interrupted run can be repeated, and an agent that an operator cordoned or drained is left that way.
@@ -73,6 +74,8 @@
 
     - name: Drain it
       ansible.builtin.include_tasks: drain.yml
+      vars:
+        agent_may_stay: "{{ agent_accept_outage | bool | ternary('all', 'spare') }}"
 
     - name: Stop it
       ansible.builtin.systemd:

@@ -1,4 +1,5 @@
 # Finds a controller to ask about agents: the first one that answers and knows a leader. Changes nothing.
+# If there is none and `agent_needs_speaker` is false, `agent_speaker` is empty.
 ---
 - name: Get every controller's status
   ansible.builtin.command: izar --json status
@@ -14,7 +15,7 @@
 
 - name: Check that one answers
   ansible.builtin.assert:
-    that: agent_speakers | length > 0
+    that: agent_speakers | length > 0 or not agent_needs_speaker | default(true)
     fail_msg: >-
       {{ inventory_hostname }}: no controller of site {{ cluster_site }} answers and knows a leader
       ({{ cluster_controllers | join(', ') }}). `izar status` and `{{ cluster_journal }} -u izar-controller -e` on
@@ -27,5 +28,5 @@
 
 - name: Choose the first one
   ansible.builtin.set_fact:
-    agent_speaker: "{{ agent_speakers | first }}"
+    agent_speaker: "{{ (agent_speakers + ['']) | first }}"
   vars: *answers

@@ -33,10 +33,10 @@
 
 - name: Check the number of controllers
   ansible.builtin.assert:
-    that: cluster_controllers | length in [1, 3, 5]
+    that: cluster_controllers | length in [1, 3, 5, 7]
     fail_msg: >-
       {{ inventory_hostname }}: site {{ cluster_site }} has {{ cluster_controllers | length }} controllers
-      ({{ cluster_controllers | join(', ') }}); it needs 1, 3 or 5. An even number
+      ({{ cluster_controllers | join(', ') }}); it needs 1, 3, 5 or 7. An even number
       survives no more failures than the odd number below it
     quiet: true
 

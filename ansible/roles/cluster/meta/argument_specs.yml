@@ -11,7 +11,7 @@ argument_specs:
       cluster_site:
         type: str
         required: true
-        description: The site that this host belongs to. Each site has one, three or five controllers.
+        description: The site that this host belongs to. Each site has one, three, five or seven controllers.
       cluster_node:
         type: str
         description: The node's name in the cluster; it must be unique.

@@ -126,6 +126,12 @@
     daemon_reload: true
   when: "'yes' in controller_units.stdout_lines"
 
+# After five failed starts, systemd refuses another one for five minutes, even if this run has removed the cause.
+- name: Forget failed starts
+  ansible.builtin.shell:
+    cmd: if systemctl is-failed --quiet 'izar-controller.*'; then systemctl reset-failed 'izar-controller.*'; fi
+  changed_when: false
+
 - name: Start the admin socket and the controller
   ansible.builtin.systemd:
     name: "{{ item }}"

@@ -30,6 +30,8 @@ pki_renew: false
 
 # How systemd-creds encrypts keys on the host. auto: with the TPM, if there is one, and the host's own key.
 pki_seal_with: auto
+# Whether to bind keys to the state of Secure Boot, as systemd does by default. After a change to it, the daemons cannot start.
+pki_seal_to_secure_boot: false
 # How daemons get their secrets. auto: the first of these that the host's systemd supports.
 #   encrypted (250): systemd decrypts them.
 #   loaded (247): systemd copies them from files that only root can read.

@@ -54,6 +54,9 @@ argument_specs:
           - tpm2
           - host+tpm2
         description: How systemd-creds encrypts keys.
+      pki_seal_to_secure_boot:
+        type: bool
+        description: Whether to bind keys to the state of Secure Boot (the TPM's PCR 7).
       pki_credentials:
         type: str
         choices:
@@ -64,3 +67,4 @@ argument_specs:
         description: How daemons get their secrets. By default, in the safest way that the host's systemd supports.
   authority: *pki
   preflight: *pki
+  unbind: *pki

@@ -56,6 +56,17 @@
       {{ (lookup('ansible.builtin.file', pki_node_cert_file) if pki_node_cert_file is exists else '')
       | regex_findall(pki_block) | map('regex_replace', '\s', '') | list }}
 
+- name: Note whether the agent would get another certificate or CA
+  ansible.builtin.set_fact:
+    pki_agent_differs: >-
+      {{ pki_trusted != pki_trusts_then or pki_shows != pki_shows_then
+      or (not pki_external | bool and pki_names_file is exists and lookup('ansible.builtin.file', pki_names_file) != pki_names) }}
+  when: pki_role == 'agent'
+  vars:
+    <<: *certificates
+    pki_names_file: "{{ pki_node_cert_file }}.names"
+    pki_names: "{{ cluster_id }} {{ cluster_site }} {{ cluster_address }}"
+
 - name: Check that no CA is removed before its certificates
   ansible.builtin.assert:
     that: not pki_ca_goes or pki_shows == pki_shows_then

@@ -135,7 +135,9 @@
         cmd: >-
           {% if pki_encrypts %}
           umask 077 && mkdir -p {{ pki_credstore }} && cd {{ pki_credstore }} &&
-          systemd-creds encrypt --with-key={{ pki_seal_with }} --name={{ item.name }} - {{ item.file }}.new
+          systemd-creds encrypt --with-key={{ pki_seal_with }} --tpm2-pcrs={{ pki_pcr }}
+          --name={{ item.name }} - {{ item.file }}.new &&
+          systemd-creds decrypt --name={{ item.name }} {{ item.file }}.new - > /dev/null
           {% else %}
           umask 027 && cat > {{ pki_plain }}/{{ item.name }}.new
           {% endif %}
@@ -166,6 +168,9 @@
           | map('regex_replace', '^', '/etc/izar/pki/') | list)
           + (pki_laid.results | rejectattr('skipped', 'defined') | map(attribute='item.' ~ pki_named_by)
           | map('regex_replace', '^', pki_store ~ '/') | list) }}
+
+    - name: Free older secrets from the state of Secure Boot
+      ansible.builtin.include_tasks: unbind.yml
 
     - name: Tell an older systemd where the secrets are
       when: pki_needs_drop_in
