@@ -23,7 +23,7 @@ RUN if [ "$LIBREOFFICE" = yes ]; then apt-get update \
     && rm -rf /var/lib/apt/lists/*; fi
 # A new volume takes the owner of its folder here. The configuration is written at every start, so it is in /tmp.
 RUN useradd --uid 10001 --user-group --home-dir /var/lib/izar --shell /usr/sbin/nologin izar \
-    && install -d /etc/izar /etc/izar/controller.d /secrets \
+    && install -d /etc/izar /etc/izar/controller.d /etc/izar/agent.d /secrets \
     && install -d -o izar -g izar -m 0700 /var/lib/izar /run/izar /etc/izar/secrets \
         /secrets/ca /secrets/controllers /secrets/agents \
     && ln -s /tmp/controller.toml /tmp/agent.toml /etc/izar/

@@ -9,6 +9,7 @@ cluster: izar
 
 model:
   # MODEL_PATH: a GGUF file or a Hugging Face folder below /models. Empty: the echo model, which has no weights.
+  # It is imported again only if the path or the name changes, so give new weights a new path.
   path: ""
   # The volume at /models, such as {persistentVolumeClaim: {claimName: models}}. All three controllers mount it.
   volume: {}
@@ -51,8 +52,14 @@ agent:
   replicas: 2
   # The Secret with the files of the folder `agents`.
   secret: izar-agents
-  # NVIDIA GPUs for each agent. The model runs on the first one.
+  # NVIDIA GPUs for each agent. The model runs on the first one, unless model.options has "--device cuda".
   gpus: 0
+  # The RuntimeClass that gives pods their GPUs, such as nvidia. Empty: the node's default runtime.
+  runtimeClassName: ""
+  # TOML tables that are appended to the configuration, such as [labels] or [engine]; not [tls] or [spread].
+  config: ""
+  # More variables for the agent and its workers, as in a pod: [{name: NCCL_DEBUG, value: WARN}].
+  env: []
   # Holds a copy of the models that it runs, so that a restart does not fetch them again.
   storage: 100Gi
   storageClass: ""

@@ -22,7 +22,8 @@ spec:
   serviceName: {{ .Release.Name }}-controller
   # A new controller waits for all the others, so they must start together. Updates still go one at a time.
   podManagementPolicy: Parallel
-  minReadySeconds: 10
+  # Longer than a new pod counts as ready only to be reached (`knocks` in izar-container).
+  minReadySeconds: 20
   selector:
     matchLabels: {{- include "izar.labels" (list $ "controller") | nindent 6 }}
   template:

@@ -25,7 +25,13 @@ MODELS = {"hostPath": {"path": str(MODEL)}}
 EVERYTHING = {
     "model": {"path": "/models/m.gguf", "volume": {"persistentVolumeClaim": {"claimName": "m"}}, "maxBatchSize": 64},
     "controller": {"clusterIPs": ["10.0.0.1", "10.0.0.2", "10.0.0.3"], "extraSecrets": ["x"], "storageClass": "ssd"},
-    "agent": {"gpus": 2, "resources": {"limits": {"memory": "64Gi"}}},
+    "agent": {
+        "gpus": 2,
+        "resources": {"limits": {"memory": "64Gi"}},
+        "runtimeClassName": "nvidia",
+        "config": "[engine]\nthreads = 4\n",
+        "env": [{"name": "NCCL_DEBUG", "value": "WARN"}],
+    },
     "service": {"type": "LoadBalancer", "externalTrafficPolicy": "Local"},
     "backup": {"to": PLACE, "restore": [f"{PLACE}/x.izarbak", "--incarnation", 3]},
 }
@@ -51,9 +57,9 @@ class Templates(unittest.TestCase):
             self.assertFalse(report["errors"], report)
 
     def test_objects_are_valid_for_old_and_new_kubernetes(self):
-        for values in ({}, EVERYTHING):
+        for values, count in (({}, 9), (EVERYTHING, 10)):
             objects = render(values)
-            self.assertEqual(len(objects), 9)
+            self.assertEqual(len(objects), count)
             for one in objects.values():
                 for version in ("1.25", "1.37"):
                     kubernetes_validate.validate(one, version, strict=True)
@@ -65,6 +71,19 @@ class Templates(unittest.TestCase):
         environment = {one["name"]: one["value"] for one in main_container(objects, "izar-controller")["env"]}
         self.assertEqual((environment["MODEL_PATH"], environment["MAX_BATCH_SIZE"]), ("/models/m.gguf", "64"))
         self.assertIn("--device cuda:0", environment["MODEL_OPTIONS"])
+
+    def test_agents_get_shared_memory_a_runtime_class_settings_and_variables(self):
+        objects = render(EVERYTHING)
+        pod = objects["StatefulSet", "izar-agent"]["spec"]["template"]["spec"]
+        self.assertIn({"name": "shm", "emptyDir": {"medium": "Memory"}}, pod["volumes"])
+        self.assertIn({"name": "shm", "mountPath": "/dev/shm"}, pod["containers"][0]["volumeMounts"])
+        self.assertEqual(pod["runtimeClassName"], "nvidia")
+        self.assertEqual(objects["ConfigMap", "izar-agent"]["data"]["values.toml"], EVERYTHING["agent"]["config"])
+        self.assertIn({"name": "NCCL_DEBUG", "value": "WARN"}, pod["containers"][0]["env"])
+
+    def test_values_of_earlier_versions_are_enough(self):
+        # With `helm upgrade --reuse-values`, newer values have no default.
+        self.assertEqual(render({"agent": dict.fromkeys(("runtimeClassName", "config", "env"))}), render({}))
 
     def test_the_model_s_options_may_name_the_device(self):
         options = "--device cuda --split auto"
@@ -129,6 +148,7 @@ class Pods(unittest.TestCase):
         self.the_first_updated_pod_corrects_the_model()
         self.an_update_fails_no_request()
         self.a_backup_restores_empty_controllers()
+        self.only_a_new_source_or_a_removed_model_is_imported()
         self.an_agent_whose_worker_does_not_start_is_not_ready()
         self.an_agent_that_hangs_is_not_alive()
 
@@ -201,6 +221,31 @@ class Pods(unittest.TestCase):
         self.controllers[0].remove()
         self.controllers[0].start()
         self.wait_until_ready(self.controllers)
+
+    def only_a_new_source_or_a_removed_model_is_imported(self):
+        def deploy(*settings):
+            """What it prints, whether it succeeds or not."""
+            command = ("env", "MODEL_NAME=tiny", "MODEL_PATH=/models", *settings, "izar-container", "deploy")
+            return self.controllers[-1].exec("sh", "-c", '"$@" 2>&1 || true', "sh", *command)
+
+        def tiny():
+            return {one["name"]: one for one in self.izar("models", "list")["deployments"]}["tiny"]
+
+        self.assertRegex(deploy("MODEL_OPTIONS=--wrong"), "(?s)is registered.*check MAX_BATCH_SIZE and MODEL_OPTIONS")
+        for setting, field, value in (
+            ("MODEL_OPTIONS=--max-context 64", "max_context", 64),
+            ("MODEL_REPLICAS=1", "wanted", 1),
+            ("MAX_BATCH_SIZE=3", "max_batch", 3),
+        ):
+            self.assertNotIn("is registered", deploy(setting))
+            self.assertEqual(tiny()[field], value)
+        self.assertIn("check MODEL_PATH", deploy("MODEL_PATH=/models/missing.gguf"))
+
+        revision = tiny()["revision"]
+        self.izar("models", "undeploy", "tiny")
+        self.izar("models", "remove", revision)
+        self.assertIn("is registered", deploy())
+        self.izar("models", "undeploy", "tiny")
 
     def an_agent_whose_worker_does_not_start_is_not_ready(self):
         self.wait_until_ready(self.agents)
