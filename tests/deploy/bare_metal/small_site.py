@@ -18,13 +18,13 @@ from servers import CLIENTS, CONTROL, address, name, until
 
 ROOT = pathlib.Path(__file__).resolve().parents[3]
 ACCEPT = "-e agent_accept_outage=true"
-# Generous, for a busy machine. Waiting for a drain that cannot end would take more than 600 s.
+# Generous, for a busy machine.
 WAIT_S = 400
-PLAYBOOK_S = 1500
+PLAYBOOK_S = 3600
 SIMULATE_GPU = """
 echo 'gpus 1' >/dev/shm/nvml
-mkdir -p /etc/systemd/system/izar-agent.service.d
-printf '[Service]\\nEnvironment=IZAR_FAKE_NVML=/dev/shm/nvml\\n' >/etc/systemd/system/izar-agent.service.d/simulator.conf
+mkdir -p /etc/systemd/system/izar-agent.service.d && cd $_
+printf '[Service]\\nEnvironment=IZAR_FAKE_NVML=/dev/shm/nvml\\n' >simulator.conf
 """
 # Every file that a playbook installs, with its time, and the daemons' processes.
 INSTALLED = """

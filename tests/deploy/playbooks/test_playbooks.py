@@ -421,6 +421,14 @@ class Playbooks(unittest.TestCase):
             self.assertNotEqual(status, 0, said)
             self.assertIn("a1: no controller of site here answers and knows a leader", said)
 
+    def test_the_check_for_an_outage_lets_a_run_repair_a_site_without_a_leader(self):
+        self.izar("exit 1")
+        look = {"ansible.builtin.include_role": {"name": "agent", "tasks_from": "outage"}, "vars": {"agent_gets_release": False}}
+        runs = json.dumps({"agent_runs": {"stdout_lines": ["/opt/izar/0.0.0/bin/izar-agent"]}})
+        status, said = self.role(inventory({"c1": {}}, {"a1": {}}), "a1", look, words=["-e", runs])
+        self.assertEqual(status, 0, said)
+        self.assertRegex(said, r"Choose the first one\] \*+ ok: .*cannot leave the agent\] \*+ skipping")
+
     def drained(self, refusal="", planned=0, blocked="", **variables):
         """How a drain of a1 ends, and which requests the controllers got."""
         workers = [{"agent": "a1", "state": "ready", "retiring": False}] * planned

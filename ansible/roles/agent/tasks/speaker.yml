@@ -28,5 +28,5 @@
 
 - name: Choose the first one
   ansible.builtin.set_fact:
-    agent_speaker: "{{ (agent_speakers + ['']) | first }}"
+    agent_speaker: "{{ agent_speakers | first | default('') }}"
   vars: *answers
