@@ -105,6 +105,20 @@ pub fn run(world: &World) {
     world.have_faults_ended.store(true, SeqCst);
 }
 
+/// Isolates some of the controllers that restart to copy the state. It has a thread of its own, because most of them
+/// do so while [`run`] waits for them.
+pub fn ambush(world: &World) {
+    while !world.have_faults_ended.load(SeqCst) {
+        if let Some(&id) = world.those(|server| server.must_copy).first() {
+            world.with(id, |server| server.must_copy = false);
+            if rand::random_bool(0.5) {
+                Strike::aim_at(world, id, ASK_ALL_WITHIN).isolate();
+            }
+        }
+        sleep(LOOK_EVERY);
+    }
+}
+
 /// Makes an election take longer than its timeout.
 fn start_overloaded(world: &World, load: Duration) {
     tell(format_args!("all servers: threads wait up to {load:?}"));
@@ -134,12 +148,6 @@ fn strike_for(world: &World, time: Duration) {
         let now = kernel::running_time();
         for (_, repair) in repairs.extract_if(.., |(at, _)| *at <= now) {
             kernel::with(repair);
-        }
-        for id in world.those(|server| server.must_copy) {
-            world.with(id, |server| server.must_copy = false);
-            if random.random_bool(0.7) {
-                Strike::aim_at(world, id, ASK_ALL_WITHIN).isolate();
-            }
         }
         if now >= next {
             let fault = pick(&mut random, &world.plan.faults);

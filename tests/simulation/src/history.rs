@@ -60,6 +60,7 @@ pub fn run(seed: u64, bug: Option<Bug>, is_verbose: bool) -> ! {
         thread::spawn(move || role(&world))
     };
     spawn(World::supervise);
+    spawn(faults::ambush);
     let operator = spawn(operator::run);
     let clients = spawn(clients::run);
     faults::run(&world);

@@ -25,6 +25,8 @@ pub const DATA_DIR: &str = "/var/izar";
 
 /// How often the simulation's own threads look whether something has happened.
 pub const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// How long systemd waits before it starts a controller again.
+const RESTART_AFTER: Duration = Duration::from_secs(1);
 /// No history needs nearly this long.
 const HISTORY_LIMIT: Duration = Duration::from_secs(900);
 /// Certificates are this old, so that a clock that is months behind still accepts them.
@@ -351,7 +353,11 @@ impl Server {
             self.is_whole |= process.is_serving();
             return;
         };
-        self.must_copy |= process.has_fallen_behind();
+        if process.has_fallen_behind() {
+            // Otherwise it has the state before any fault can strike.
+            self.must_copy = true;
+            self.down_until = self.down_until.max(kernel::running_time() + RESTART_AFTER);
+        }
         self.process = None;
         let name = &self.name;
         match exit {
@@ -363,9 +369,7 @@ impl Server {
                 trace::note(format_args!(
                     "{name} ends after an error of its disk: {exit:?}"
                 ));
-                self.down_until = self
-                    .down_until
-                    .max(kernel::running_time() + Duration::from_secs(1));
+                self.down_until = self.down_until.max(kernel::running_time() + RESTART_AFTER);
             }
             Exit::Failed(why) => trace::fail(format_args!("{name} fails on a working disk: {why}")),
             Exit::Aborted => trace::fail(format_args!("{name} aborts on a working disk")),
