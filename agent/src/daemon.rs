@@ -123,6 +123,7 @@ impl Daemon {
         let disk_space = Arc::new(disk::Seen::default());
         let cards = tokio::sync::watch::Sender::new(None);
         let troubles = tokio::sync::watch::Sender::default();
+        let model_disk = crate::worker::disk::Disk::default();
         let link = Link::start(
             endpoint.clone(),
             controllers.clone(),
@@ -134,6 +135,7 @@ impl Daemon {
                 disk: disk_space.clone(),
                 cards: cards.subscribe(),
                 troubles: troubles.subscribe(),
+                models: model_disk.clone(),
             },
             gpus.clone(),
         );
@@ -164,6 +166,11 @@ impl Daemon {
             "cards",
             (exe, gpus.clone(), workers.clone(), cards),
             |(exe, gpus, workers, found)| crate::cards::watch(exe, gpus, workers, found),
+        ));
+        watches.spawn(tasks::restarting(
+            "model-disk",
+            (model_disk, workers.assignments(), store.clone()),
+            |(disk, assignments, store)| disk.watch(assignments, store),
         ));
         watches.spawn(tasks::restarting(
             "model-sweep",

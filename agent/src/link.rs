@@ -116,6 +116,7 @@ pub struct Watched {
     /// `None` until CUDA has answered.
     pub cards: watch::Receiver<Option<Cards>>,
     pub troubles: watch::Receiver<Troubles>,
+    pub models: crate::worker::disk::Disk,
 }
 
 impl Watched {
@@ -328,6 +329,8 @@ async fn send_reports(parts: &Parts, level: u16, mut tx: Sender) -> std::io::Res
     let mut held: HashMap<WorkerId, Arc<Sketch>> = HashMap::new();
     let mut last_machine = None;
     let mut sent_cards = None;
+    let mut model_disk = parts.watched.models.measured.subscribe();
+    model_disk.mark_changed();
     let mut sent_troubles = Troubles::default();
     let mut last_sent = Instant::now();
     let mut sent_fall_backs = BTreeMap::new();
@@ -364,6 +367,10 @@ async fn send_reports(parts: &Parts, level: u16, mut tx: Sender) -> std::io::Res
         if *parts.watched.troubles.borrow() != sent_troubles {
             sent_troubles.clone_from(&parts.watched.troubles.borrow());
             news.push(Up::Troubles(Tagged(sent_troubles.clone())));
+        }
+        if model_disk.has_changed().unwrap_or(false) {
+            let measured = model_disk.borrow_and_update().clone();
+            news.extend(measured.map(|disk| Up::ModelDisk(Tagged(disk))));
         }
         let workers = parts.workers.used_since(last_sent);
         last_sent = sent;
@@ -464,6 +471,7 @@ async fn take_messages(
                     ));
                 }
             }
+            Down::Prune(Tagged(order)) => drop(parts.watched.models.prune.send_replace(order)),
             Down::Revoked(revocations) => parts.endpoint.revoke(revocations),
         }
     }

@@ -30,6 +30,7 @@ use crate::binding::{self, Need};
 use crate::gpu::{Fit, Gpus};
 use crate::reconcile::{Action, reconcile, threads};
 
+pub mod disk;
 pub mod files;
 mod graphs;
 mod jobs;

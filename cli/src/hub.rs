@@ -27,6 +27,9 @@ pub struct HubOptions {
     /// CA of a mirror or proxy, trusted in addition to the system's and $SSL_CERT_FILE
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
+    /// How long a download goes on trying while it gets nothing but errors [default: 10m]
+    #[arg(long, value_name = "TIME", value_parser = crate::duration::seconds)]
+    retry_for: Option<u32>,
 }
 
 impl HubOptions {
@@ -37,6 +40,9 @@ impl HubOptions {
         settings.revision = self.revision.clone().unwrap_or(settings.revision);
         settings.proxy = self.proxy.clone();
         settings.cas.extend(self.ca.clone());
+        if let Some(seconds) = self.retry_for {
+            settings.retry_for = std::time::Duration::from_secs(seconds.into());
+        }
         if let Some(file) = &self.token_file {
             settings.token = Some(izar_cluster::outbound::secret(file)?);
         }

@@ -5,6 +5,7 @@ mod deploy;
 pub mod import;
 mod logs;
 mod plan;
+mod prune;
 mod pull;
 mod wait;
 
@@ -78,6 +79,8 @@ pub enum Command {
         /// Name of a model with a single revision, or the first digits of a revision
         model: String,
     },
+    /// Free disk space: delete the model files that agents no longer use, and unfinished imports
+    Prune,
     /// List models and their deployments
     List,
     /// Describe a model's files on this machine, and which agents it fits if a cluster is running
@@ -92,6 +95,7 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
     match command {
         Command::Pull(options) => pull::run(options, common).await,
         Command::Import(options) => import::run(&options, common).await,
+        Command::Prune => prune::run(common).await,
         Command::Plan(asked) => plan::run(&asked, common).await,
         Command::Deploy(order) => deploy::run(&order, common).await,
         Command::Scale { name, replicas } => deploy::scale(&name, replicas, common).await,

@@ -5,6 +5,10 @@ use izar_admin_types::storage::{Adoption, ObjectStore};
 
 use crate::{Common, show};
 
+pub const VERSIONED: &str = "the bucket keeps old versions, so erased data remains there";
+pub const VERSIONED_FIX: &str =
+    "suspend its versioning, and delete the old versions; see docs/object-store.md";
+
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Let a restored site delete its earlier objects; never on a copy of a site that is still in use
@@ -39,6 +43,9 @@ fn human(store: &ObjectStore) -> String {
     text += &format!("folders: {}\n", store.folders.join(", "));
     text += &format!("files to delete: {}\n", store.pending_deletions);
     text += &format!("parts to move there: {}\n", store.pending_moves);
+    if store.versioned {
+        text += &format!("warning: {VERSIONED}; {VERSIONED_FIX}\n");
+    }
     if store.needs_adoption {
         text += "this site was restored; if it replaces the original, run: izar objects adopt\n";
     }

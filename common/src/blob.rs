@@ -23,6 +23,7 @@ mod reader;
 mod space;
 mod sparse;
 mod staging;
+mod stored;
 mod sweep;
 mod transfer;
 
@@ -231,7 +232,7 @@ mod tests {
         let original = dir.path().join("model.gguf");
         std::fs::write(&original, &content).unwrap();
         let staged = store
-            .stage(std::slice::from_ref(&original), None, &|_| ())
+            .stage(std::slice::from_ref(&original), None, &|_| Ok(()), &|_| ())
             .unwrap()
             .remove(0);
         store.commit(&staged).unwrap();
@@ -270,7 +271,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let error = Store::open(dir.path())
             .unwrap()
-            .stage(&["/no/such/file".into()], None, &|_| ())
+            .stage(&["/no/such/file".into()], None, &|_| Ok(()), &|_| ())
             .unwrap_err();
         assert!(
             error.to_string().starts_with("read /no/such/file"),

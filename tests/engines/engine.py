@@ -1,13 +1,16 @@
 """What both mocks share: a predictable model, a batch that steps on time, and the common routes."""
 
 import asyncio
+import base64
 import json
 import os
+import re
 import time
 from abc import ABC, abstractmethod
 from bisect import insort
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 
 from schema import Invalid, Json, decode, require
@@ -33,6 +36,8 @@ class Answer:
     priority: int
     # Is given the newest tokens, after `tokens` and `finish` have been updated.
     send: Callable[["Answer", list[int]], None]
+    # The tokens that it begins with, because a grammar or a bias demands them.
+    script: list[int]
     tokens: list[int] = field(default_factory=list)
     finish: str | None = None
 
@@ -64,6 +69,8 @@ class Engine(ABC):
         eos = config.get("eos_token_id")
         ids = range(1000 if self.vocabulary > 1000 else 0, min(5000, self.vocabulary))
         self.ordinary = [token for token in ids if token not in (eos if isinstance(eos, list) else [eos])]
+        self.eos: int = (eos[0] if isinstance(eos, list) else eos) or 0
+        self.ignores = os.environ.get("MOCK_IGNORES", "").split()
         self.period = float(os.environ.get("MOCK_TOKEN_MS", 5)) / 1000
         self.cache: set[int] = set()
         self.waiting: list[Answer] = []
@@ -155,7 +162,8 @@ class Engine(ABC):
         tokens, before = answer.tokens, len(answer.tokens)
         for _ in range(min(steps, answer.limit - before)):
             last, length = (tokens or answer.prompt)[-1], len(answer.prompt) + len(tokens)
-            tokens.append(self.ordinary[(31 * last + 17 * length) % len(self.ordinary)])
+            usual = self.ordinary[(31 * last + 17 * length) % len(self.ordinary)]
+            tokens.append(answer.script[len(tokens)] if len(tokens) < len(answer.script) else usual)
             if tokens[-1] in answer.stops and len(tokens) > answer.least:
                 answer.finish = "stop"
                 break
@@ -164,6 +172,38 @@ class Engine(ABC):
         answer.send(answer, tokens[before:])
         if answer.finish:
             answer.connection.end()
+
+    def script(self, grammar: str | None, biases: Json | None) -> list[int]:
+        """The tokens that a request demands. Of a grammar, only its longest literal is followed."""
+        if certain := [int(token) for token, bias in (biases or {}).items() if bias == 100]:
+            return certain[:1]
+        literals = re.findall(r'"((?:[^"\\]|\\.)+)"', grammar or "")
+        if not literals or "grammars" in self.ignores:
+            return []
+        rest, tokens = max(literals, key=len).encode().decode("unicode_escape"), []
+        while word := max((word for word in self.words if rest.startswith(word)), key=len, default=""):
+            tokens.append(self.words[word])
+            rest = rest.removeprefix(word)
+        return [*tokens, self.eos]
+
+    @cached_property
+    def words(self) -> dict[str, int]:
+        tokenizer = json.loads((self.folder / "tokenizer.json").read_bytes())
+        words = {word.replace("\u2581", " ").replace("\u0120", " "): n for word, n in tokenizer["model"]["vocab"].items()}
+        return words | {token["content"]: token["id"] for token in tokenizer["added_tokens"]}
+
+    def prompt_length(self, prompt: list[int], images: list[str]) -> int:
+        """Each image's marker becomes many tokens, as in the processor of Idefics3."""
+        length = len(prompt) - ("first-token" in self.ignores)
+        for image in images:
+            settings = self.folder / "processor_config.json"
+            require(settings.is_file(), "Can't load image processor: the folder has no processor_config.json")
+            processor = json.loads(settings.read_bytes())
+            _, width, height, _ = base64.b64decode(image.partition(",")[2]).partition(b"\n")[0].split()
+            tiles = int(width) * int(height) // processor["image_processor"]["max_image_size"]["longest_edge"] ** 2
+            # Each tile and the overview have two markers before them.
+            length += (tiles + (tiles > 1)) * (processor["image_seq_len"] + 2)
+        return length
 
     def candidates(self, token: int, count: int) -> list[tuple[float, int]]:
         """The log-probabilities and ids of the likeliest tokens at a place where `token` was chosen."""

@@ -5,8 +5,11 @@ Stands for `vllm serve ARGS...` or `sglang serve ARGS...`. It is stricter than t
 fields in its tables, a model folder, and streams of token ids.
 
 The next token is 1000 + (31 * last token + 17 * tokens so far, with the prompt's) % 4000, folded into a smaller
-vocabulary and never an end of text. Sampling and grammars are checked, and change nothing.
+vocabulary and never an end of text. Sampling is checked, and changes nothing but for a bias of 100. Of a
+grammar, it follows only the longest literal.
 
+MOCK_VERSION   the release to imitate: the newest that is supported, unless this names the oldest or an earlier one
+MOCK_IGNORES   what it drops without a word: "grammars", "first-token" (of the prompt)
 MOCK_TOKEN_MS  time for each token (5)
 MOCK_LOAD_MS   time before it listens (0)
 MOCK_FAIL      a text to print at the start, before exiting with 1
@@ -27,6 +30,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+import vllm_api
 from engine import Engine, log
 from schema import Invalid, Json
 from sglang_api import Sglang
@@ -113,6 +117,9 @@ def main() -> None:
     if sys.argv[1:2] not in (["vllm"], ["sglang"]):
         sys.exit(__doc__)
     arguments = sys.argv[3:] if sys.argv[2:3] == ["serve"] else sys.argv[2:]
+    if sys.argv[1] == "vllm" and arguments == ["--help=all"]:
+        print("\n".join(f"--{name}" for name in vllm_api.flags_of(vllm_api.IMITATED)))
+        return
     try:
         engine = Vllm(arguments) if sys.argv[1] == "vllm" else Sglang(arguments)
     except (Invalid, OSError) as error:

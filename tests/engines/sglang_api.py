@@ -11,7 +11,8 @@ from engine import Answer, Engine
 from schema import Json, Table, require
 from wire import Connection, encode
 
-VERSION = "1.0.1"
+OLDEST, NEWEST = "0.5.18", "1.0.1"
+IMITATED = os.environ.get("MOCK_VERSION", NEWEST)
 
 FLAGS: Table = {
     "model-path": s.text,
@@ -43,15 +44,20 @@ FLAGS: Table = {
     "max-total-tokens": s.integer(1),
     "schedule-conservativeness": s.number(0),
     "attention-backend": s.text,
-    "cuda-graph-max-bs-decode": s.integer(1),
     "ep-size": s.integer(1),
-    "attn-dp-size": s.integer(1),
     "cpu-offload-gb": s.integer(0),
+    "enable-hierarchical-cache": s.boolean,
+    "hicache-size": s.integer(0),
+    "hicache-write-policy": s.one_of("write_back", "write_through", "write_through_selective"),
+    "kt-weight-path": s.text,
+    "kt-num-gpu-experts": s.integer(0),
+    "kt-method": s.text,
+    "kt-cpuinfer": s.integer(1),
+    "kt-threadpool-count": s.integer(1),
+    "kt-max-deferred-experts-per-token": s.integer(0),
     "speculative-algorithm": s.text,
     "speculative-num-steps": s.integer(1),
     "disable-radix-cache": s.boolean,
-    "disable-decode-cuda-graph": s.boolean,
-    "disable-prefill-cuda-graph": s.boolean,
     "disable-overlap-schedule": s.boolean,
     "disable-custom-all-reduce": s.boolean,
     "enable-mixed-chunk": s.boolean,
@@ -115,6 +121,9 @@ class Sglang(Engine):
             require(host and port.isdecimal(), "--nnodes needs --dist-init-addr HOST:PORT")
             self.head = host.strip("[]"), int(port)
         self.key = flags.get("api-key")
+        self.longest: int = min(self.context, flags.get("max-total-tokens", 2**31))
+        # The default number of draft tokens, which every request must leave free.
+        self.reserved = 4 if "speculative-algorithm" in flags else 0
 
     def guards(self, path: str) -> bool:
         return not path.startswith(("/health", "/ready"))
@@ -127,11 +136,24 @@ class Sglang(Engine):
         generates = os.environ.get("SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION") not in ("0", "false")
         if path == "/ready" and self.rank == 0:
             connection.reply(200)
+        elif path == "/server_info" and self.rank == 0:
+            connection.reply(200, self.info())
         elif path == "/health" and self.rank == 0 and generates:
             # The real one generates a token, and first looks for it after a second.
             asyncio.get_running_loop().call_later(1, connection.reply, 200)
         else:
             super().get(path, connection)
+
+    def info(self) -> Json:
+        info: Json = {
+            "version": IMITATED,
+            "enable_deterministic_inference": "enable-deterministic-inference" in self.flags,
+            "speculative_num_draft_tokens": self.reserved or None,
+            "max_req_input_len": self.longest - 6,
+        }
+        if IMITATED == NEWEST:
+            info |= {"max_req_len": self.longest, "max_req_input_len": self.longest - 6 - self.reserved}
+        return info
 
     def check(self, body: Json) -> None:
         s.object_of(FIELDS, "input_ids", "stream", "sampling_params")(body)
@@ -143,12 +165,12 @@ class Sglang(Engine):
         require(least <= limit, "min_new_tokens must not exceed max_new_tokens")
         require(sum(bool(sampling.get(name)) for name in GRAMMARS) <= 1, "at most one grammar may be set")
         # SGLang refuses a prompt that leaves fewer than six tokens, however few are wanted.
-        total, context = len(prompt) + max(limit, 6), min(self.context, self.flags.get("max-total-tokens", 2**31))
-        require(total <= context, f"This model's maximum context length is {context} tokens on this server.")
+        total = len(prompt) + max(limit, 6) + self.reserved
+        require(total <= self.longest, f"This model's maximum context length is {self.longest} tokens on this server.")
         self.require_known([*prompt, *(sampling.get("logit_bias") or [])])
         common = {
             "id": uuid4().hex,
-            "prompt_tokens": len(prompt),
+            "prompt_tokens": self.prompt_length(prompt, body.get("image_data", [])),
             "weight_version": "default",
             "num_retractions": 0,
             "reasoning_tokens": 0,
@@ -176,7 +198,8 @@ class Sglang(Engine):
         priority = (body.get("priority") or 0) if "enable-priority-scheduling" in self.flags else 0
         direction = 1 if "schedule-low-priority-values-first" in self.flags else -1
         stops = [] if sampling.get("ignore_eos") else sampling.get("stop_token_ids", [])
-        return Answer(connection, prompt, limit, stops, least, direction * priority, send)
+        script = self.script(sampling.get("ebnf"), sampling.get("logit_bias"))
+        return Answer(connection, prompt, limit, stops, least, direction * priority, send, script)
 
     def logprobs(self, body: Json, shown: list[int], total: int) -> Json:
         def rows(tokens: list[int], count: int) -> list[list[tuple[float, int, None]]]:

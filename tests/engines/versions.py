@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Usage: versions.py [FOLDER]
 
-Checks that every flag and field that the mocks accept exists in the versions of vLLM and SGLang that they imitate.
+Checks that every flag and field that the mocks accept exists in the oldest and the newest supported release of vLLM and
+of SGLang. Since the mocks refuse all else, that covers what Izar sends.
 The wheels are downloaded into FOLDER, or a temporary one. They are only parsed, never imported.
 """
 
@@ -16,6 +17,10 @@ from zipfile import ZipFile
 
 import sglang_api
 import vllm_api
+from schema import Table
+
+# What a mock accepts, each with the names that the real engine has.
+Pairs = list[tuple[Table, set[str]]]
 
 
 def download(package: str, version: str, folder: Path) -> ZipFile:
@@ -55,28 +60,41 @@ def flags(wheel: ZipFile, files: str, classes: str = "") -> set[str]:
     }
 
 
+def in_vllm(wheel: ZipFile, version: str) -> Pairs:
+    real_flags = flags(wheel, "engine/arg_utils") | flags(wheel, "entrypoints/*/cli_args", "*FrontendArgs")
+    pairs: Pairs = [
+        (vllm_api.flags_of(version), real_flags),
+        (vllm_api.GRAMMAR_CONFIG, fields(wheel, "config/structured_outputs", "StructuredOutputsConfig")),
+        (vllm_api.FIELDS, fields(wheel, "openai/completion/protocol", "CompletionRequest")),
+        (vllm_api.SAMPLING, fields(wheel, "sampling_params", "SamplingParams")),
+        (vllm_api.STREAM_OPTIONS, fields(wheel, "entrypoints/*/protocol", "StreamOptions")),
+        (vllm_api.GRAMMARS, fields(wheel, "sampling_params", "StructuredOutputsParams")),
+    ]
+    generate = fields(wheel, "entrypoints/*/protocol", "GenerateRequest")
+    if version == vllm_api.NEWEST:
+        return [*pairs, (vllm_api.GENERATE, generate)]
+    # The oldest gets no client's image, because the worker's trial finds that it drops them. Its mock does so too.
+    if "content_parts" in generate or "enable-scale-out" in real_flags:
+        sys.exit(f"vLLM {version} takes images, unlike its mock")
+    return pairs
+
+
+def in_sglang(wheel: ZipFile, _: str) -> Pairs:
+    real_flags = flags(wheel, "srt/server_args", "ServerArgs") | flags(wheel, "srt/arg_groups/fields/*", "*")
+    return [
+        (sglang_api.FLAGS, real_flags),
+        (sglang_api.FIELDS, fields(wheel, "srt/managers/io_struct", "GenerateReqInput")),
+        (sglang_api.SAMPLING, fields(wheel, "srt/sampling/sampling_params", "SamplingParams")),
+    ]
+
+
 def check(folder: Path) -> None:
-    vllm, sglang = download("vllm", vllm_api.VERSION, folder), download("sglang", sglang_api.VERSION, folder)
-    tables = {
-        "vLLM": [
-            (vllm_api.FLAGS, flags(vllm, "engine/arg_utils") | flags(vllm, "entrypoints/*/cli_args", "*FrontendArgs")),
-            (vllm_api.GRAMMAR_CONFIG, fields(vllm, "config/structured_outputs", "StructuredOutputsConfig")),
-            (vllm_api.FIELDS, fields(vllm, "openai/completion/protocol", "CompletionRequest")),
-            (vllm_api.GENERATE, fields(vllm, "token_in_token_out/protocol", "GenerateRequest")),
-            (vllm_api.SAMPLING, fields(vllm, "sampling_params", "SamplingParams")),
-            (vllm_api.STREAM_OPTIONS, fields(vllm, "entrypoints/*/protocol", "StreamOptions")),
-            (vllm_api.GRAMMARS, fields(vllm, "sampling_params", "StructuredOutputsParams")),
-        ],
-        "SGLang": [
-            (sglang_api.FLAGS, flags(sglang, "srt/server_args") | flags(sglang, "srt/arg_groups/fields/*", "*")),
-            (sglang_api.FIELDS, fields(sglang, "srt/managers/io_struct", "GenerateReqInput")),
-            (sglang_api.SAMPLING, fields(sglang, "srt/sampling/sampling_params", "SamplingParams")),
-        ],
-    }
-    for engine, pairs in tables.items():
-        if missing := [name for table, real in pairs for name in table if name not in real]:
-            sys.exit(f"{engine} lacks what its mock accepts: {', '.join(missing)}")
-        print(f"{engine} has all {sum(len(table) for table, _ in pairs)} names that its mock accepts")
+    for package, api, compare in (("vllm", vllm_api, in_vllm), ("sglang", sglang_api, in_sglang)):
+        for version in (api.OLDEST, api.NEWEST):
+            pairs = compare(download(package, version, folder), version)
+            if missing := [name for table, real in pairs for name in table if name not in real]:
+                sys.exit(f"{package} {version} lacks what its mock accepts: {', '.join(missing)}")
+            print(f"{package} {version} has all {sum(len(table) for table, _ in pairs)} names that its mock accepts")
 
 
 if __name__ == "__main__":

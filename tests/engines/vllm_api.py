@@ -10,9 +10,14 @@ from engine import Answer, Engine
 from schema import Json, Table, require
 from wire import Connection, encode
 
-VERSION = "0.36.0"
+OLDEST, NEWEST = "0.23.0", "0.36.0"
+IMITATED = os.environ.get("MOCK_VERSION", NEWEST)
 
-GRAMMAR_CONFIG: Table = {"backend": s.one_of("auto", "guidance", "xgrammar"), "disable_any_whitespace": s.boolean}
+GRAMMAR_CONFIG: Table = {
+    "backend": s.one_of("auto", "guidance", "xgrammar"),
+    "disable_any_whitespace": s.boolean,
+    "enable_in_reasoning": s.boolean,
+}
 FLAGS: Table = {
     "served-model-name": s.text,
     "uds": s.text,
@@ -45,6 +50,8 @@ FLAGS: Table = {
     "max-num-batched-tokens": s.integer(1),
     "long-prefill-token-threshold": s.integer(0),
     "cpu-offload-gb": s.number(0),
+    "kv-offloading-size": s.positive(),
+    "reasoning-parser": s.one_of("deepseek_r1"),
     "attention-backend": s.text,
     "max-cudagraph-capture-size": s.integer(0),
     "optimization-level": s.integer(0, 3),
@@ -67,7 +74,7 @@ GRAMMARS: Table = {
     "choice": s.list_of(s.text, 1),
     "grammar": s.text,
 }
-STREAM_OPTIONS: Table = {"include_usage": s.boolean}
+STREAM_OPTIONS: Table = {"include_usage": s.boolean, "continuous_usage_stats": s.boolean}
 FIELDS: Table = {
     "model": s.optional(s.text),
     "prompt": s.list_of(s.integer(0), 1),
@@ -91,7 +98,6 @@ FIELDS: Table = {
     "skip_special_tokens": s.boolean,
     "stop_token_ids": s.list_of(s.integer(0), 0, 128),
     "allowed_token_ids": s.optional(s.list_of(s.integer(0), 1, 1024)),
-    "bad_words": s.list_of(s.text),
     "structured_outputs": s.optional(lambda value: s.object_of(GRAMMARS)(value) and len(value) == 1),
     "priority": s.integer(-(2**31), 2**31 - 1),
     "cache_salt": s.optional(lambda value: s.text(value) and bool(re.fullmatch(r"[^@/\\\x00]{1,128}", value))),
@@ -106,6 +112,10 @@ GENERATE: Table = {name: FIELDS[name] for name in SHARED} | {
 }
 
 
+def flags_of(version: str) -> Table:
+    return {name: rule for name, rule in FLAGS.items() if version == NEWEST or name != "enable-scale-out"}
+
+
 class Vllm(Engine):
     routes: tuple[str, ...] = ("/v1/completions",)
     keep_alive_variable = "VLLM_HTTP_TIMEOUT_KEEP_ALIVE"
@@ -113,13 +123,13 @@ class Vllm(Engine):
 
     def __init__(self, arguments: list[str]) -> None:
         require(arguments and not arguments[0].startswith("-"), "the first argument must be the model")
-        flags = s.parse_flags(arguments[1:], FLAGS, negatable=True)
+        flags = s.parse_flags(arguments[1:], flags_of(IMITATED), negatable=True)
         cards = flags.get("tensor-parallel-size", 1) * flags.get("pipeline-parallel-size", 1)
         super().__init__(flags, arguments[0], flags.get("max-model-len"), flags.get("max-num-seqs", 256), cards)
         require(flags.get("headless", False) == (self.rank > 0), "exactly the ranks above 0 need --headless")
         self.head = flags.get("master-addr", "127.0.0.1"), flags.get("master-port", 29501)
         self.key = flags.get("api-key", os.environ.get("VLLM_API_KEY"))
-        if flags.get("enable-scale-out"):
+        if flags.get("enable-scale-out") or IMITATED != NEWEST:
             self.routes += ("/inference/v1/generate",)
 
     def guards(self, path: str) -> bool:
@@ -127,6 +137,20 @@ class Vllm(Engine):
 
     def refusal(self, message: str, streaming: bool) -> Json:
         return {"error": {"message": message, "type": "BadRequestError", "param": None, "code": 400}}
+
+    def get(self, path: str, connection: Connection) -> None:
+        if path == "/version":
+            connection.reply(200, {"version": IMITATED})
+        else:
+            super().get(path, connection)
+
+    def applies_grammar(self, prompt: list[int]) -> bool:
+        """With a reasoning parser, only once the thinking is closed. The mock itself never closes it."""
+        is_forced = self.flags.get("structured-outputs-config", {}).get("enable_in_reasoning")
+        if "reasoning-parser" not in self.flags or is_forced:
+            return True
+        markers = [token for token in prompt if token in (self.words["<think>"], self.words["</think>"])]
+        return markers[-1:] == [self.words["</think>"]]
 
     def post(self, body: Json, connection: Connection) -> None:
         if "token_ids" in body:
@@ -156,6 +180,11 @@ class Vllm(Engine):
         identity = f"cmpl-{uuid4().hex[:16]}"
         common = {"id": identity, "object": "text_completion", "created": int(time.time()), "model": self.name}
         opening = encode(common)[:-1]
+        # The oldest release has the route, but drops this field, which it does not know.
+        parts = body.get("content_parts", []) if IMITATED == NEWEST else []
+        read = self.prompt_length(prompt, [part["url"] for part in parts])
+        is_counting = body.get("stream_options", {}).get("continuous_usage_stats")
+        echoed = "null" if "token_ids" in body else encode(prompt[len(prompt) - read :])
         scores = self.logprobs_by_id if "token_ids" in body else self.logprobs
 
         def send(answer: Answer, new: list[int]) -> None:
@@ -165,20 +194,23 @@ class Vllm(Engine):
                 f'"logprobs":{"null" if top is None else encode(scores(answer, new, top))},'
                 f'"finish_reason":{encode(answer.finish) if answer.finish else "null"},'
                 f'"stop_reason":{new[-1] if answer.finish == "stop" else "null"},'
-                f'"prompt_token_ids":{encode(prompt) if len(new) == len(answer.tokens) else "null"},'
-                f'"token_ids":[{",".join(map(str, new))}]}}],"kv_transfer_params":null}}'
+                f'"prompt_token_ids":{echoed if len(new) == len(answer.tokens) else "null"},'
+                f'"token_ids":[{",".join(map(str, new))}]}}],"kv_transfer_params":null'
+                f"""{f',"usage":{{"prompt_tokens":{read}}}' if is_counting else ""}}}"""
             )
             if answer.finish and body.get("stream_options", {}).get("include_usage"):
-                read, written = len(prompt), len(answer.tokens)
+                written = len(answer.tokens)
                 usage: Json = {"prompt_tokens": read, "total_tokens": read + written, "completion_tokens": written}
                 if self.flags.get("enable-prompt-tokens-details"):
                     usage["prompt_tokens_details"] = {"cached_tokens": cached}
-                last = {"choices": [], "usage": usage, "system_fingerprint": f"vllm-{VERSION}"}
+                last = {"choices": [], "usage": usage, "system_fingerprint": f"vllm-{IMITATED}"}
                 connection.event(encode(common | last))
 
         priority = body.get("priority", 0) if self.flags.get("scheduling-policy") == "priority" else 0
         stops, least = body.get("stop_token_ids", []), body.get("min_tokens", 0)
-        return Answer(connection, prompt, body["max_tokens"], stops, least, priority, send)
+        grammar = (body.get("structured_outputs") or {}).get("grammar")
+        script = self.script(grammar if grammar and self.applies_grammar(prompt) else None, body.get("logit_bias"))
+        return Answer(connection, prompt, body["max_tokens"], stops, least, priority, send, script)
 
     def logprobs(self, answer: Answer, new: list[int], top: int) -> Json:
         rows = [self.candidates(token, max(top, 1)) for token in new]

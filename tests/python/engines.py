@@ -16,7 +16,8 @@ MOCK = [sys.executable, "-B", str(ROOT / "tests/engines/mock.py")]
 class Agent:
     """One more agent for the `izar dev` in `cluster`, with simulated GPUs."""
 
-    def __init__(self, cluster: Path, name: str, engines: str, gpus: int = 0) -> None:
+    def __init__(self, cluster: Path, name: str, engines: str, gpus: int = 0, env: dict[str, str] | None = None) -> None:
+        self.env = env or {}
         self.folder = cluster / name
         self.folder.mkdir()
         pki = str(cluster / "pki")
@@ -32,6 +33,7 @@ class Agent:
     def start(self) -> None:
         command = [str(IZAR.with_name("izar-agent")), "--config", str(self.folder / "agent.toml"), "--stdin-lifeline"]
         variables = {**os.environ, "IZAR_FAKE_NVML": str(self.folder / "gpus"), "MOCK_LOG": str(self.folder)}
+        variables |= self.env
         with (self.folder / "log").open("a") as log:
             self.process = subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stderr=log)
 
@@ -64,20 +66,28 @@ def mock(kind: str, name: str = "", more: str = "") -> str:
     return f'[engines.{name or kind}]\nkind = "{kind}"\ncommand = {json.dumps([*MOCK, kind])}\n{more}\n'
 
 
-def write_model(folder: Path) -> Path:
+def write_model(folder: Path, thinks: bool = False, weights: bytes = b"very own weights") -> Path:
     """A checkpoint that no engine knows. Token N is the word wN, so an answer's text shows its ids."""
     folder.mkdir()
     words = {f"\u2581w{number}": number for number in range(5000)}
+    markers = []
+    if thinks:
+        del words["\u2581w2"], words["\u2581w3"]
+        words |= {"<think>": 2, "</think>": 3}
+        plain = dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized", "special"), False)
+        markers = [plain | {"id": words[tag], "content": tag} for tag in ("<think>", "</think>")]
+    template = "{% for m in messages %}{{ m.content }} {% endfor %}" + "{# </think> #}<think>" * thinks
     metaspace = {"type": "Metaspace", "replacement": "\u2581", "prepend_scheme": "always", "split": True}
     model = {"type": "WordLevel", "vocab": words, "unk_token": "\u2581w1"}
     for name, content in {
         "config.json": {"model_type": "novel", "vocab_size": 5000, "max_position_embeddings": 8192, "eos_token_id": 0},
-        "tokenizer.json": {"added_tokens": [], "pre_tokenizer": metaspace, "decoder": metaspace, "model": model},
-        "tokenizer_config.json": {"chat_template": "{% for m in messages %}{{ m.content }} {% endfor %}"},
+        "tokenizer.json": {"added_tokens": markers, "pre_tokenizer": metaspace, "decoder": metaspace, "model": model},
+        "tokenizer_config.json": {"chat_template": template},
     }.items():
         (folder / name).write_text(json.dumps(content))
-    header = json.dumps({"qweight": {"dtype": "I32", "shape": [4], "data_offsets": [0, 16]}}).encode()
-    (folder / "model.safetensors").write_bytes(len(header).to_bytes(8, "little") + header + b"very own weights")
+    tensor = {"dtype": "I32", "shape": [len(weights) // 4], "data_offsets": [0, len(weights)]}
+    header = json.dumps({"qweight": tensor}).encode()
+    (folder / "model.safetensors").write_bytes(len(header).to_bytes(8, "little") + header + weights)
     return folder
 
 

@@ -7,6 +7,7 @@ import contextlib
 import hashlib
 import json
 import os
+import re
 import select
 import socket
 import ssl
@@ -37,6 +38,9 @@ class Hub(contextlib.ExitStack):
         self.stalls = False
         self.has_ranges = True
         self.busy_answers = 0
+        # The CDN answers 503 this many times, and then once 429 with this many seconds in `RateLimit`.
+        self.failures = 0
+        self.limited_for = 0
         # Each file that was asked for with its offset, the headers that the CDN saw, and the proxy's tunnels.
         self.downloads: list[tuple[str, int]] = []
         self.cdn_headers = ""
@@ -150,11 +154,22 @@ class Api(Handler):
 class Cdn(Handler):
     def do_GET(self) -> None:
         self.hub.cdn_headers += str(self.headers)
-        offset = int(self.headers.get("range", "0").strip("bytes=-")) if self.hub.has_ranges else 0
+        if self.hub.failures:
+            self.hub.failures -= 1
+            return self.answer(503)
+        if seconds := self.hub.limited_for:
+            self.hub.limited_for = 0
+            return self.answer(429, ratelimit=f'"resolvers";r=0;t={seconds}')
+        # As Xet's bridge does for very large files.
+        asked = re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("range", ""))
+        if not asked:
+            return self.answer(400)
+        offset = int(asked[1]) if self.hub.has_ranges else 0
         content = self.content(unquote(self.path[1:]), offset)
-        headers = {"content_range": f"bytes {offset}-{len(content) - 1}/{len(content)}"} if offset else {}
-        rest = content[offset:]
-        self.answer(206 if offset else 200, rest[: self.hub.cut], content_length=len(rest), **headers)
+        rest = content[offset : int(asked[2]) + 1] if self.hub.has_ranges else content
+        headers = {"content_range": f"bytes {offset}-{offset + len(rest) - 1}/{len(content)}"}
+        status, headers = (206, headers) if self.hub.has_ranges else (200, {})
+        self.answer(status, rest[: self.hub.cut], content_length=len(rest), **headers)
         if self.hub.stalls:
             select.select([self.connection], [], [])
 

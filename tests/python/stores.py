@@ -8,6 +8,7 @@ import http.client
 import http.server
 import json
 import os
+import re
 import subprocess
 import sys
 import threading
@@ -20,9 +21,11 @@ import boto3
 from cluster import IZAR, ROOT, Cluster, until
 
 BUCKET = "backups"
-# Decides by method and path: "down", "slow", "full", "denied", "proxy" (no body), or None for no fault.
+# Decides by method and path: "down", "slow", "full", "denied", "proxy" (no body), "garbled", or None for no fault.
+# "locked" refuses parts without a checksum, as AWS does under object lock, and "plain" refuses checksums.
 Fault = Callable[[str, str], str | None]
 REFUSALS = {"full": (507, "StorageFull"), "denied": (403, "AccessDenied"), "proxy": (503, None)}
+REFUSALS |= {"unchecked": (400, "InvalidRequest"), "checked": (501, "NotImplemented")}
 
 
 class Store(TypedDict):
@@ -43,6 +46,11 @@ class Forward(http.server.BaseHTTPRequestHandler):
             return
         if fault == "slow":
             self.server.healed.wait()
+        has_checksum = any(name.lower().startswith(("x-amz-checksum-", "content-md5")) for name in self.headers)
+        if fault == "locked" and self.command == "PUT" and not has_checksum:
+            fault = "unchecked"
+        if fault == "plain" and has_checksum:
+            fault = "checked"
         if fault in REFUSALS:
             status, code = REFUSALS[fault]
             content = f"<Error><Code>{code}</Code></Error>".encode() if code else b""
@@ -52,6 +60,12 @@ class Forward(http.server.BaseHTTPRequestHandler):
                 store.request(self.command, self.path, body or None, dict(self.headers))
                 answer = store.getresponse()
                 status, headers, content = answer.status, answer.getheaders(), answer.read()
+        # Aliyun OSS ignores a range that goes beyond the object's end.
+        asked = re.fullmatch(r"bytes=0-(\d+)", self.headers.get("range", ""))
+        if status == 206 and asked and int(asked[1]) >= len(content):
+            status, headers = 200, [(name, value) for name, value in headers if name.lower() != "content-range"]
+        if fault == "garbled":
+            content = content[::-1]
         self.send_response_only(status)
         for name, value in headers:
             if name.lower() not in ("transfer-encoding", "connection"):
@@ -59,7 +73,7 @@ class Forward(http.server.BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(content)
 
-    do_GET = do_PUT = do_DELETE = forward
+    do_GET = do_PUT = do_POST = do_DELETE = forward
 
     def handle(self) -> None:
         with contextlib.suppress(ConnectionError):
@@ -121,14 +135,20 @@ class WithStore(Cluster):
         if not cls.uses_store:
             super().start(seconds)
             return
-        variables = {name: value for name, value in os.environ.items() if not name.startswith(("AWS_", "IZAR_S3_"))}
-        variables["AWS_ENDPOINT_URL"] = f"http://127.0.0.1:{cls.relay.server_port}"
-        variables["AWS_ACCESS_KEY_ID"] = cls.store["key_id"]
-        variables["AWS_SECRET_ACCESS_KEY"] = cls.store["secret"]
         options = f"{cls.OPTIONS} --objects s3://{BUCKET}/{cls.prefix}"
-        with mock.patch.dict(os.environ, variables, clear=True), mock.patch.object(cls, "OPTIONS", options):
+        with mock.patch.dict(os.environ, cls.variables(), clear=True), mock.patch.object(cls, "OPTIONS", options):
             super().start(seconds)
         cls.wait_for_store()
+
+    @classmethod
+    def variables(cls, store: Store | None = None) -> dict[str, str]:
+        """The environment that leads a program to the store, with its own key or that of `store`."""
+        store = store or cls.store
+        variables = {name: value for name, value in os.environ.items() if not name.startswith(("AWS_", "IZAR_S3_"))}
+        variables["AWS_ENDPOINT_URL"] = f"http://127.0.0.1:{cls.relay.server_port}"
+        variables["AWS_ACCESS_KEY_ID"] = store["key_id"]
+        variables["AWS_SECRET_ACCESS_KEY"] = store["secret"]
+        return variables
 
     @classmethod
     def wait_for_store(cls) -> None:

@@ -28,8 +28,8 @@ class Engines(Cluster):
     OPTIONS = "--api-port 0"
 
     @classmethod
-    def join(cls, name, engines, gpus=0):
-        agent = Agent(cls.folder / "cluster", name, engines, gpus)
+    def join(cls, name, engines, gpus=0, env=None):
+        agent = Agent(cls.folder / "cluster", name, engines, gpus, env)
         cls.addClassCleanup(agent.stop)
         until(lambda: any((one["agent"], one["gpus"]) == (name, gpus) for one in cls.izar("agents list")["agents"]))
         return agent
@@ -119,16 +119,17 @@ class Requests(Mocked):
             self.assertEqual(start["argv"][-2:], ["--dtype", "float16"])
             self.assertEqual((start["env"]["DO_NOT_TRACK"], start["env"]["CUDA_VISIBLE_DEVICES"]), ("1", ""))
 
-            whole = self.complete(max_tokens=16, n=2, logprobs=2, top_k=5, logit_bias={"9": 3}, min_tokens=2)
+            whole = self.complete(max_tokens=16, n=2, logprobs=2, top_k=5, logit_bias={"9": 3}, min_tokens=2, seed=1)
             self.assertEqual([ids(choice.text) for choice in whole.choices], [answer, answer])
             self.assertEqual(len(whole.choices[0].logprobs.token_logprobs), 16)
             self.assertEqual(whole.usage.completion_tokens, 32)
             [choice] = self.complete(key=stranger, stop_token_ids=[answer[3]], ignore_eos=True).choices
             self.assertEqual((ids(choice.text), choice.finish_reason), (answer[:3], "stop"))
 
-            _, first, second, other = (request["body"] for request in self.agent.logged("request"))
+            *_, first, second, other = (request["body"] for request in self.agent.logged("request"))
             self.assertEqual(first.get("sampling_params", first)["logit_bias"], {"9": 3})
             self.assertNotEqual(first, second, "each choice has its own seed")
+            self.assertNotIn("seed", str(other), "without a client's seed, the engine keeps its fast sampler")
             self.assertEqual(first["cache_salt"], second["cache_salt"])
             self.assertNotEqual(first["cache_salt"], other["cache_salt"])
 
@@ -141,7 +142,7 @@ class Requests(Mocked):
                 self.assertEqual(refusal.exception.param, field)
 
     def test_each_engine_gets_the_pixels_and_one_marker_for_each_image(self):
-        self.izar(f"models import {TINY} --name sight --engine vllm")
+        self.izar(f"models import {TINY} --name sight")
         message, marker = user(gradient(150, 90), "and", gradient(30, 60)), 472
         for kind, prompt, images in (("vllm", "token_ids", "content_parts"), ("sglang", "input_ids", "image_data")):
             self.deploy(f"sight --engine {kind}")
@@ -155,8 +156,9 @@ class Requests(Mocked):
         self.deploy("novel")
         fields = {"guided_regex": "[ w0-9]+", "max_tokens": 600}
         with ThreadPoolExecutor() as pool:
+            trials = len(self.agent.logged("request"))
             whole = pool.submit(self.complete, **fields)
-            until(lambda: len(self.agent.logged("request")) == 2)
+            until(lambda: len(self.agent.logged("request")) > trials)
             stream = self.complete(stream=True, **fields)
             next(stream)
             os.kill(self.agent.pid(), signal.SIGKILL)

@@ -3,6 +3,7 @@
 import hashlib
 import json
 import os
+import re
 import secrets
 import ssl
 import struct
@@ -147,10 +148,16 @@ class Pull(Cluster):
 
     def test_a_download_is_retried_while_it_advances(self):
         self.hub.cut = 0
-        self.assertRegex(self.refusal(), "broke off.*to resume, run this command again")
+        self.assertRegex(self.refusal(f"{MODEL} --retry-for 1s"), "broke off.*to resume, run this command again")
         self.hub.cut, self.hub.busy_answers, self.hub.downloads = 30_000, 1, []
         self.pull()
         self.assertEqual(self.hub.offsets(), list(range(0, len(self.hub.files[WEIGHTS]), 30_000)))
+
+    def test_a_download_outlasts_errors_and_obeys_the_rate_limit(self):
+        self.hub.failures, self.hub.limited_for = 5, 17
+        self.pull()
+        pauses = re.findall(r"answered (\d+).*; trying again in (\d+) s", self.progress)
+        self.assertEqual(pauses, [*(("503", pause) for pause in "11248"), ("429", "18")])
 
     def test_a_damaged_file_is_refused_and_downloaded_again(self):
         for name, at in (("tokenizer.json", 9), (WEIGHTS, 0), (WEIGHTS, -1)):

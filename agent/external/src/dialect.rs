@@ -20,11 +20,20 @@ use tokio::process::Command;
 
 use crate::http::{Complaint, Server};
 
+/// What vLLM needs for images, in the releases that take them beside token ids.
+pub const IMAGE_FLAG: &str = "--enable-scale-out";
+
 pub trait Dialect: Sync {
     /// The flags that deployments may set by default, separated by spaces.
     fn options(&self) -> &'static str;
     /// Completes the engine's command, and returns where it will listen.
     fn launch(&self, launch: &Launch<'_>, command: &mut Command) -> anyhow::Result<Server>;
+    /// The oldest release that is supported, if its releases are numbered.
+    fn oldest(&self) -> Option<&'static str>;
+    /// The path at which a running engine describes itself.
+    fn about(&self) -> &'static str;
+    /// Reads that description. It is null if the engine has none.
+    fn facts(&self, about: &Value) -> Facts;
     /// Returns the path and the body that ask for the rest of an answer.
     fn request(&self, ask: &Ask<'_>) -> anyhow::Result<(&'static str, Value)>;
     /// Reads an event that follows `seen` tokens.
@@ -38,10 +47,21 @@ pub struct Launch<'a> {
     /// A folder that only this user can enter.
     pub private: &'a Path,
     pub context: u32,
-    pub reads_images: bool,
+    /// The model reads images, and the engine's program has a flag that turns them on.
+    pub needs_image_flag: bool,
     pub engine: &'a EngineOptions,
     /// This server's address, for the others of its replica.
     pub address: String,
+}
+
+/// What a running engine says about itself.
+#[derive(Debug, Default)]
+pub struct Facts {
+    pub version: Option<String>,
+    /// The most tokens of a prompt and its answer together.
+    pub context: Option<u32>,
+    /// Without a seed, it would draw the same numbers for every request.
+    pub needs_seed: bool,
 }
 
 /// A job for a running engine.
@@ -53,6 +73,9 @@ pub struct Ask<'a> {
     pub model: &'a str,
     /// The tokens that end the answer.
     pub ends: Vec<Token>,
+    /// The most tokens that the engine has room for after the prompt.
+    pub room: u32,
+    pub needs_seed: bool,
     /// Izar has chosen the engine's flags.
     pub is_ours: bool,
 }
@@ -65,6 +88,8 @@ pub struct Event {
     pub finish: Option<Finish>,
     /// Tokens that were drawn, but never sent, because the answer ended inside a character.
     pub withheld: u32,
+    /// The length of the prompt, as the engine has read it.
+    pub prompt_tokens: Option<usize>,
     pub cached: Option<u32>,
     /// More of the prompt was computed.
     pub has_advanced: bool,
@@ -90,17 +115,20 @@ impl Ask<'_> {
         tokens
             .min(self.job.sampling.max_tokens)
             .saturating_sub(self.job.delivered.len() as u32)
+            .min(self.room)
     }
 
+    /// Only for a client that has given one: a single seed takes a whole batch off an engine's fast sampler.
+    ///
     /// Differs between choices, and after a move, which would otherwise draw the first numbers again. It has 31
     /// bits, which no engine takes for "no seed".
-    fn seed(&self) -> u64 {
+    fn seed(&self) -> Option<u64> {
         let job = self.job;
+        let is_wanted = self.needs_seed || job.sampling.seed != job.turn.seed();
         let stream = u64::from(job.choice) << 32 | job.delivered.len() as u64;
-        job.sampling
-            .seed
-            .wrapping_add(stream.wrapping_mul(0x9e37_79b9_7f4a_7c15))
-            % i32::MAX as u64
+        let offset = stream.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let seed = job.sampling.seed.wrapping_add(offset) % i32::MAX as u64;
+        (is_wanted && job.sampling.temperature > 0.0).then_some(seed)
     }
 
     fn salt(&self) -> String {
@@ -168,6 +196,10 @@ fn without_nulls(mut object: Value) -> Value {
         fields.retain(|_, value| !value.is_null());
     }
     object
+}
+
+pub fn number(value: &Value) -> Option<u32> {
+    u32::try_from(value.as_u64()?).ok()
 }
 
 /// Fails if an event is an error.

@@ -1,19 +1,22 @@
-//! One job as one stream from the engine. A job that has moved sends its delivered tokens as part of the prompt.
+//! One job as a stream from the engine. A job that has moved sends its delivered tokens as part of the prompt.
+//!
+//! Every answer is checked against its grammar and the length of its prompt, before the client gets its tokens.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::{Context, ensure};
-use izar_common::chat::{Finish, Job, JobEvent, Usage};
+use izar_common::chat::{Finish, Grammar, Job, JobEvent, Token, Usage};
 use izar_common::wire::external::Kind;
 use izar_text::Text;
-use izar_text::grammar::{Compiler, Matcher};
+use izar_text::grammar::{Compiler, Matcher, export};
 use tokio::sync::mpsc;
 
-use crate::dialect::{self, Ask, Event};
+use crate::dialect::{self, Ask, Event, Facts};
 use crate::http::{Complaint, Reply, Server};
 use crate::slots::{Lease, Slots};
+use crate::thinking::Thinking;
 
 /// An engine that takes requests.
 pub struct Engine {
@@ -25,10 +28,34 @@ pub struct Engine {
     pub is_ours: bool,
     pub text: Text,
     pub slots: Option<Slots>,
-    /// Set for llama.cpp, which ignores a grammar that it cannot read. Its tokens are checked here.
-    pub grammars: Option<Arc<Compiler>>,
+    /// `None` for a model without an end token, whose answers can follow no grammar.
+    pub compiler: Option<Arc<Compiler>>,
+    pub facts: Facts,
+    pub grammars: Grammars,
+    /// Why it must not be given images.
+    pub no_images: Option<String>,
     /// Milliseconds with jobs since the last sign of progress.
     pub silent_ms: AtomicU32,
+}
+
+/// When an engine applies a grammar.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Grammars {
+    Always,
+    /// Only after the token that ends the thinking, in the prompt or in the answer.
+    AfterThinking,
+    /// With the reason.
+    Never(String),
+}
+
+/// An answer while it is written, in one request or in several.
+pub struct Answer<'a> {
+    pub engine: &'a Engine,
+    /// What the client has of it.
+    pub tokens: Vec<Token>,
+    usage: Usage,
+    id: u64,
+    outbox: &'a Outbox,
 }
 
 /// Events, each with the agent's number for its job.
@@ -37,6 +64,8 @@ pub type Outbox = mpsc::Sender<(u64, JobEvent)>;
 /// A request that the engine has accepted.
 struct Stream<'a> {
     ask: Ask<'a>,
+    /// A token that ends this request, but not the answer.
+    pause: Option<Token>,
     reply: Reply,
     lease: Option<Lease<'a>>,
     matcher: Option<Matcher>,
@@ -45,11 +74,7 @@ struct Stream<'a> {
 impl Engine {
     /// Sends the job's tokens, and returns its last event. Dropping the future cancels the request.
     pub async fn answer(&self, id: u64, job: &Job, outbox: &Outbox) -> JobEvent {
-        let mut usage = Usage {
-            prompt_tokens: job.prompt.len() as u32,
-            completion_tokens: job.delivered.len() as u32,
-            ..Usage::default()
-        };
+        let mut answer = self.begin(id, job, outbox);
         let finished = async {
             self.check(job)?;
             // The last worker may have failed between its last token and its end.
@@ -60,13 +85,15 @@ impl Engine {
             {
                 return Ok(Finish::Stop);
             }
-            if usage.completion_tokens >= job.sampling.max_tokens {
-                return Ok(Finish::Length);
+            if let Some(thinking) = Thinking::of(job, self) {
+                return thinking.write(job, &mut answer).await;
             }
-            self.relay(self.open(job).await?, &mut usage, id, outbox)
-                .await
+            self.check_whole(job)?;
+            answer.part(job, None).await
         };
-        match finished.await {
+        let finished = finished.await;
+        let usage = answer.usage;
+        match finished {
             Ok(finish) => JobEvent::Done { finish, usage },
             Err(error) => match error.downcast_ref() {
                 Some(Complaint {
@@ -83,6 +110,20 @@ impl Engine {
         }
     }
 
+    pub fn begin<'a>(&'a self, id: u64, job: &Job, outbox: &'a Outbox) -> Answer<'a> {
+        Answer {
+            engine: self,
+            tokens: job.delivered.clone(),
+            usage: Usage {
+                prompt_tokens: job.prompt.len() as u32,
+                completion_tokens: job.delivered.len() as u32,
+                ..Usage::default()
+            },
+            id,
+            outbox,
+        }
+    }
+
     /// Controllers check this too, but not while a deployment changes its engine.
     fn check(&self, job: &Job) -> anyhow::Result<()> {
         ensure!(
@@ -92,6 +133,13 @@ impl Engine {
         if let Some(field) = self.kind.unsupported(&job.sampling) {
             return Err(Complaint::refusal(format!("`{field}` is not supported")));
         }
+        if let Some(why) = self
+            .no_images
+            .as_ref()
+            .filter(|_| !job.task.images().is_empty())
+        {
+            return Err(Complaint::refusal(why.clone()));
+        }
         ensure!(
             job.sampling.grammar.is_none() || job.delivered.is_empty(),
             "the engine cannot continue structured output"
@@ -99,7 +147,40 @@ impl Engine {
         Ok(())
     }
 
-    async fn open<'a>(&'a self, job: &'a Job) -> anyhow::Result<Stream<'a>> {
+    /// Refuses a grammar that the engine would not apply from the first token on.
+    fn check_whole(&self, job: &Job) -> anyhow::Result<()> {
+        let has_thought = || {
+            let close = self.text.thinking_tokens();
+            close.is_some_and(|(_, close)| job.prompt.contains(&close))
+        };
+        match &job.sampling.grammar {
+            Some(grammar) if self.grammars == Grammars::AfterThinking && !has_thought() => {
+                let why = "it does so only after thinking; use a chat, or start it without --reasoning-parser";
+                Err(dialect::unenforced(grammar, why))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// What checks an answer against its grammar.
+    async fn matcher(&self, grammar: &Grammar) -> anyhow::Result<Matcher> {
+        if let Grammars::Never(why) = &self.grammars {
+            return Err(dialect::unenforced(grammar, why));
+        }
+        let no_end = || dialect::unenforced(grammar, "the model has no end token");
+        let compiler = self.compiler.clone().ok_or_else(no_end)?;
+        let lenient = export::lenient(grammar);
+        let compiled = tokio::task::spawn_blocking(move || compiler.compile(&lenient)).await?;
+        compiled.map_err(|why| dialect::unenforced(grammar, &why.to_string()))
+    }
+
+    /// How many more tokens the engine has room for.
+    fn room(&self, job: &Job) -> u32 {
+        let used = (job.prompt.len() + job.delivered.len()) as u32;
+        self.facts.context.unwrap_or(u32::MAX).saturating_sub(used)
+    }
+
+    async fn open<'a>(&'a self, job: &'a Job, pause: Option<Token>) -> anyhow::Result<Stream<'a>> {
         let eos = if job.sampling.ignore_eos {
             &[]
         } else {
@@ -115,14 +196,16 @@ impl Engine {
             job,
             prompt,
             model: &self.model,
-            ends: [eos, &job.sampling.stop_tokens].concat(),
+            ends: [eos, &job.sampling.stop_tokens, pause.as_slice()].concat(),
+            room: self.room(job),
+            needs_seed: self.facts.needs_seed,
             is_ours: self.is_ours,
         };
         let (path, mut body) = dialect::of(self.kind).request(&ask)?;
 
         let mut matcher = None;
-        if let Some((compiler, grammar)) = self.grammars.clone().zip(job.sampling.grammar.clone()) {
-            matcher = Some(tokio::task::spawn_blocking(move || compiler.compile(&grammar)).await??);
+        if let Some(grammar) = &job.sampling.grammar {
+            matcher = Some(self.matcher(grammar).await?);
         }
         let mut lease = None;
         if let Some(slots) = &self.slots {
@@ -130,39 +213,57 @@ impl Engine {
             body["id_slot"] = lease.number().into();
             body["cache_prompt"] = lease.may_reuse.into();
         }
-        let reply = self.server.call(path, Some(&body)).await;
-        let reply = reply.map_err(|error| match error.downcast_ref() {
-            Some(Complaint { status: 404, .. }) if !job.task.images().is_empty() => {
-                Complaint::refusal("it takes no images; vLLM needs --enable-scale-out".into())
-            }
-            _ => error,
-        })?;
         Ok(Stream {
+            reply: self.server.call(path, Some(&body)).await?,
             ask,
-            reply,
+            pause,
             lease,
             matcher,
         })
     }
+}
 
-    async fn relay(
-        &self,
-        mut stream: Stream<'_>,
-        usage: &mut Usage,
-        id: u64,
-        outbox: &Outbox,
-    ) -> anyhow::Result<Finish> {
-        let job = stream.ask.job;
+impl Answer<'_> {
+    /// Continues the answer with one request, which also ends after the token `pause`.
+    pub async fn part(&mut self, job: &Job, pause: Option<Token>) -> anyhow::Result<Finish> {
+        let engine = self.engine;
+        if let Some(context) = engine.facts.context.filter(|_| engine.room(job) == 0) {
+            let prompt = job.prompt.len();
+            ensure!(
+                !job.delivered.is_empty(),
+                Complaint::refusal(format!(
+                    "the prompt has {prompt} tokens, but its cache holds only {context}"
+                ))
+            );
+            return Ok(Finish::Length);
+        }
+        // An earlier request may have ended inside a character, whose tokens the client never got.
+        self.usage.completion_tokens = job.delivered.len() as u32;
+        if self.usage.completion_tokens >= job.sampling.max_tokens {
+            return Ok(Finish::Length);
+        }
+        self.relay(engine.open(job, pause).await?).await
+    }
+
+    async fn relay(&mut self, mut stream: Stream<'_>) -> anyhow::Result<Finish> {
+        let (engine, job) = (self.engine, stream.ask.job);
         let mut finish = None;
         // The number of cached tokens may follow the end.
         while let Some(data) = stream.reply.event().await? {
+            let usage = &mut self.usage;
             let position = usage.completion_tokens;
             let seen = position as usize - job.delivered.len();
-            let mut event = dialect::of(self.kind).event(&data, seen, &self.text)?;
+            let mut event = dialect::of(engine.kind).event(&data, seen, &engine.text)?;
             if event.has_advanced || !event.tokens.is_empty() {
-                self.silent_ms.store(0, Relaxed);
+                engine.silent_ms.store(0, Relaxed);
             }
-            usage.cached_tokens = event.cached.unwrap_or(usage.cached_tokens);
+            if let Some(counted) = event.prompt_tokens {
+                stream.check_prompt(counted)?;
+            }
+            // Later requests find in the cache what this answer has put there.
+            if let Some(cached) = event.cached.filter(|_| job.delivered.is_empty()) {
+                usage.cached_tokens = cached;
+            }
 
             let end = event
                 .tokens
@@ -170,6 +271,9 @@ impl Engine {
                 .position(|token| stream.ask.ends.contains(token));
             usage.completion_tokens +=
                 end.map_or(event.tokens.len(), |at| at + 1) as u32 + event.withheld;
+            if finish.is_none() {
+                stream.check_form(&event, end, &engine.text)?;
+            }
             finish = finish.or(end.map(|_| Finish::Stop)).or(event.finish);
             stream.trim(&mut event, end)?;
 
@@ -177,16 +281,13 @@ impl Engine {
                 tokens, logprobs, ..
             } = event;
             if !tokens.is_empty() {
-                outbox
-                    .send((
-                        id,
-                        JobEvent::Tokens {
-                            position,
-                            tokens,
-                            logprobs,
-                        },
-                    ))
-                    .await?;
+                self.tokens.extend(&tokens);
+                let tokens = JobEvent::Tokens {
+                    position,
+                    tokens,
+                    logprobs,
+                };
+                self.outbox.send((self.id, tokens)).await?;
             }
             // The engine does not know that this token ends the answer.
             if end.is_some() && event.finish.is_none() {
@@ -198,7 +299,46 @@ impl Engine {
 }
 
 impl Stream<'_> {
-    /// Checks an event, and cuts it to what the client gets. `end` is the index of a token that ends the answer.
+    /// Fails if the engine has read another prompt than it was sent.
+    fn check_prompt(&self, counted: usize) -> anyhow::Result<()> {
+        let (job, sent) = (self.ask.job, self.ask.prompt.len());
+        let whole = job.prompt.len() + job.delivered.len();
+        // An engine scales images by its own settings, so their tokens may differ somewhat.
+        let is_right = match job.task.images() {
+            [] => counted == sent,
+            _ => counted >= sent.midpoint(whole),
+        };
+        ensure!(
+            is_right,
+            Complaint::refusal(format!(
+                "it has read {counted} tokens of a prompt that has {whole}"
+            ))
+        );
+        Ok(())
+    }
+
+    /// Fails if an event leaves the grammar, or ends the answer where the grammar does not. `end` is the index of a
+    /// token that ends the answer.
+    fn check_form(&mut self, event: &Event, end: Option<usize>, text: &Text) -> anyhow::Result<()> {
+        let sampling = &self.ask.job.sampling;
+        let Some((matcher, grammar)) = self.matcher.as_mut().zip(sampling.grammar.as_ref()) else {
+            return Ok(());
+        };
+        let is_over = match end {
+            Some(at) => !sampling.stop_tokens.contains(&event.tokens[at]),
+            None => event.finish == Some(Finish::Stop),
+        };
+        let tokens = &event.tokens[..end.unwrap_or(event.tokens.len())];
+        let is_right = matcher.accept(tokens).is_ok()
+            && (!is_over || matcher.mask().is_ok_and(|next| next.has(text.eos()[0])));
+        ensure!(
+            is_right,
+            dialect::unenforced(grammar, "its answer has another form")
+        );
+        Ok(())
+    }
+
+    /// Cuts an event to what the client gets.
     fn trim(&mut self, event: &mut Event, end: Option<usize>) -> anyhow::Result<()> {
         let sampling = &self.ask.job.sampling;
         if let Some(lease) = self.lease.as_mut().filter(|_| !event.tokens.is_empty()) {
@@ -210,16 +350,11 @@ impl Stream<'_> {
                     .into(),
             ));
         }
-        if let Some((matcher, grammar)) = self.matcher.as_mut().zip(sampling.grammar.as_ref()) {
-            let tokens = &event.tokens[..end.unwrap_or(event.tokens.len())];
-            matcher
-                .accept(tokens)
-                .map_err(|_| dialect::unenforced(grammar, "its answer has another form"))?;
-        }
 
         if let Some(at) = end {
-            let is_shown =
-                sampling.include_stop && sampling.stop_tokens.contains(&event.tokens[at]);
+            let last = event.tokens[at];
+            let is_shown = self.pause == Some(last)
+                || (sampling.include_stop && sampling.stop_tokens.contains(&last));
             event.tokens.truncate(at + usize::from(is_shown));
             event.logprobs.truncate(event.tokens.len());
         }

@@ -1,61 +1,24 @@
-//! Starts or attaches an engine, and makes sure that it answers.
+//! Starts or attaches an engine, and notices when it is gone.
 
 use std::env;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail, ensure};
-use izar_common::chat::{Class, Job, JobEvent, Sampling, Task};
-use izar_common::id::{DeploymentId, Hash, TurnId};
+use anyhow::{Context, anyhow};
 use izar_common::service;
-use izar_common::wire::external::Kind;
-use serde_json::json;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
 use crate::dialect::{self, Launch};
-use crate::http::{Complaint, Server};
-use crate::job::Engine;
+use crate::http::Server;
 use crate::processes::is_stopped;
 use crate::settings::Settings;
 
 const POLL: Duration = Duration::from_millis(100);
-/// Words that no two tokenizers number alike.
-const SAMPLE: &str = "The hospital opens today";
 
 pub fn start(settings: &Settings, launch: &Launch<'_>) -> anyhow::Result<(Child, Server)> {
-    let (program, arguments) = settings
-        .command
-        .split_first()
-        .context("the engine has no command")?;
-    // vLLM wants its model right after `serve`.
-    let serve = arguments.iter().rposition(|word| word == "serve");
-    let (arguments, own_flags) = arguments.split_at(serve.map_or(arguments.len(), |at| at + 1));
-    let mut command = Command::new(program);
-    command
-        .args(arguments)
-        .stdin(Stdio::null())
-        .stdout(std::io::stderr());
-    for name in [
-        "HF_HUB_OFFLINE",
-        "HF_HUB_DISABLE_TELEMETRY",
-        "DO_NOT_TRACK",
-        "PYTHONUNBUFFERED",
-    ] {
-        command.env(name, "1");
-    }
-    for name in [
-        "NOTIFY_SOCKET",
-        "CREDENTIALS_DIRECTORY",
-        "VLLM_API_KEY",
-        "LLAMA_API_KEY",
-    ] {
-        command.env_remove(name);
-    }
-    // Engines keep compiled kernels in their home, and a service can write only to its own folders.
-    if let Some(cache) = env::var_os("XDG_CACHE_HOME").filter(|_| service::is_unit()) {
-        command.env("HOME", cache);
-    }
+    let (mut command, own_flags) = prepare(settings)?;
     if launch.engine.nodes() == 1 {
         // PyTorch's processes would otherwise listen for each other on the network.
         command
@@ -82,9 +45,65 @@ pub fn start(settings: &Settings, launch: &Launch<'_>) -> anyhow::Result<(Child,
     }
     let child = command
         .envs(&settings.env)
+        .stdout(std::io::stderr())
         .spawn()
-        .with_context(|| format!("start {program}"))?;
+        .with_context(|| format!("start {}", settings.command[0]))?;
     Ok((child, server))
+}
+
+/// Whether vLLM's help lists a flag. One that it lacks would end it.
+pub async fn knows_flag(settings: &Settings, flag: &str) -> anyhow::Result<bool> {
+    let (mut command, _) = prepare(settings)?;
+    command.arg("--help=all").envs(&settings.env);
+    let help = command.output().await;
+    let help = help.with_context(|| format!("start {}", settings.command[0]))?;
+    // If it gives no help, the start itself says what is wrong.
+    Ok(!help.status.success() || String::from_utf8_lossy(&help.stdout).contains(flag))
+}
+
+/// The engine's program in its environment, and the flags that the operator has put after `serve`.
+fn prepare(settings: &Settings) -> anyhow::Result<(Command, &[String])> {
+    let (program, arguments) = settings
+        .command
+        .split_first()
+        .context("the engine has no command")?;
+    // vLLM wants its model right after `serve`.
+    let serve = arguments.iter().rposition(|word| word == "serve");
+    let (arguments, own_flags) = arguments.split_at(serve.map_or(arguments.len(), |at| at + 1));
+    let mut command = Command::new(program);
+    command.args(arguments).stdin(Stdio::null());
+    for name in [
+        "HF_HUB_OFFLINE",
+        "HF_HUB_DISABLE_TELEMETRY",
+        "DO_NOT_TRACK",
+        "PYTHONUNBUFFERED",
+    ] {
+        command.env(name, "1");
+    }
+    for name in [
+        "NOTIFY_SOCKET",
+        "CREDENTIALS_DIRECTORY",
+        "VLLM_API_KEY",
+        "LLAMA_API_KEY",
+    ] {
+        command.env_remove(name);
+    }
+    // Engines keep compiled kernels in their home, and a service can write only to its own folders.
+    if let Some(cache) = env::var_os("XDG_CACHE_HOME").filter(|_| service::is_unit()) {
+        command.env("HOME", cache);
+    }
+    // The agent's own has no compiler, and SGLang would prefer it to the one in its packages.
+    if env::var_os("CUDA_PATH").is_some_and(|path| !Path::new(&path).join("bin/nvcc").exists()) {
+        command.env_remove("CUDA_PATH");
+    }
+    // Engines run the tools that are installed beside them, such as ninja.
+    let beside = Path::new(program).parent();
+    if let Some(folder) = beside.filter(|folder| folder.is_absolute()) {
+        let inherited = env::var_os("PATH").unwrap_or_default();
+        let folders = std::iter::once(PathBuf::from(folder)).chain(env::split_paths(&inherited));
+        command.env("PATH", env::join_paths(folders)?);
+    }
+    Ok((command, own_flags))
 }
 
 pub fn attach(settings: &Settings, url: &str) -> anyhow::Result<Server> {
@@ -129,88 +148,6 @@ pub async fn detached(server: &Server) -> anyhow::Error {
 pub async fn listening(server: &Server) {
     while server.call("/health", None).await.is_err() {
         sleep(POLL).await;
-    }
-}
-
-/// Returns an attached server's name for the model, if it has the deployment's context.
-pub async fn served_name(
-    server: &Server,
-    wanted: Option<&str>,
-    context: u32,
-) -> anyhow::Result<String> {
-    let listed = server.call("/v1/models", None).await?.json().await?;
-    let mut models = listed["data"].as_array().into_iter().flatten();
-    let model = models.find(|model| wanted.is_none_or(|wanted| model["id"] == wanted));
-    let model = model.context("the server does not list the model; check `model` in agent.toml")?;
-    if let Some(tokens) = model["max_model_len"]
-        .as_u64()
-        .or(model["meta"]["n_ctx"].as_u64())
-    {
-        ensure!(
-            tokens >= context.into(),
-            "the server's context is shorter than {context} tokens; deploy with --max-context {tokens}"
-        );
-    }
-    Ok(model["id"].as_str().unwrap_or_default().to_owned())
-}
-
-/// With another model behind a URL, every token id would mean another word.
-pub async fn check_tokenizer(engine: &Engine) -> anyhow::Result<()> {
-    let body = match engine.kind {
-        Kind::LlamaCpp => json!({ "model": engine.model, "content": SAMPLE }),
-        Kind::Vllm | Kind::Sglang => {
-            json!({ "model": engine.model, "prompt": SAMPLE, "add_special_tokens": false })
-        }
-    };
-    let reply = match engine.server.call("/tokenize", Some(&body)).await {
-        Err(error) if matches!(error.downcast_ref(), Some(Complaint { status: 404, .. })) => {
-            return Ok(());
-        }
-        reply => reply?.json().await?,
-    };
-    let tokens = reply["tokens"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(|token| token.as_u64());
-    let spelled: Vec<u8> = tokens
-        .flat_map(|token| engine.text.token_bytes(token as u32))
-        .copied()
-        .collect();
-    ensure!(
-        spelled.ends_with(SAMPLE.as_bytes()),
-        "the server has another tokenizer; import the model that it serves"
-    );
-    Ok(())
-}
-
-/// Asks for one token. An engine that hangs still says that it is healthy.
-pub async fn try_out(engine: &Engine) -> anyhow::Result<()> {
-    let job = Job {
-        turn: TurnId(0),
-        choice: 0,
-        attempt: 0,
-        deployment: DeploymentId::new("trial")?,
-        revision: Hash([0; 32]),
-        task: Task::Answer,
-        prompt: engine.text.encode("The")?,
-        delivered: Vec::new(),
-        sampling: Sampling {
-            max_tokens: 1,
-            temperature: 0.0,
-            ..Sampling::default()
-        },
-        cache_salt: [0; 16],
-        numerics: None,
-        class: Class::default(),
-        capsule: Vec::new(),
-    };
-    let (outbox, _token) = tokio::sync::mpsc::channel(1);
-    match engine.answer(0, &job, &outbox).await {
-        JobEvent::Failed { reason, .. } | JobEvent::Refused { reason } => {
-            bail!("a first request failed: {reason}")
-        }
-        _ => Ok(()),
     }
 }
 

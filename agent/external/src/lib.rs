@@ -4,6 +4,8 @@
 //! turns each job into one HTTP stream. Only token ids go in and out, so templates, tool calls, filters and
 //! quotas stay with the controller. On any failure it ends all its processes and exits; the agent restarts it.
 //!
+//! An engine is checked, not trusted: `trial` finds out what it can do before it serves, and `job` checks each answer.
+//!
 //! `dialect` has a file for each kind of engine. Uses only the crates in `common`.
 #![forbid(unsafe_code)]
 
@@ -16,4 +18,6 @@ mod launch;
 pub mod processes;
 pub mod settings;
 mod slots;
+mod thinking;
+mod trial;
 pub mod worker;

@@ -24,14 +24,14 @@ use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::dialect::Launch;
+use crate::dialect::{Facts, IMAGE_FLAG, Launch};
 use crate::files::Model;
 use crate::group::Members;
 use crate::http::Server;
-use crate::job::Engine;
+use crate::job::{Engine, Grammars};
 use crate::settings::{HANG_TIMEOUT_S, Settings};
 use crate::slots::Slots;
-use crate::{launch, processes};
+use crate::{launch, processes, trial};
 
 /// The environment variable that holds a worker's [`Setup`] as JSON.
 pub const SETUP: &str = "IZAR_EXTERNAL_ENGINE";
@@ -140,11 +140,13 @@ impl Worker<'_> {
         let settings = &self.setup.settings;
         let server = launch::attach(settings, url)?;
         let checked = async {
-            let name = launch::served_name(&server, settings.model.as_deref(), context).await?;
-            let engine = self.engine(server, name, Text::new(&model.bundle)?, options)?;
-            launch::check_tokenizer(&engine).await?;
-            launch::try_out(&engine).await?;
-            anyhow::Ok(engine)
+            let facts = trial::facts(settings.kind, &server).await?;
+            let name = trial::served_name(&server, settings.model.as_deref(), context).await?;
+            let mut engine = self.engine(server, name, Text::new(&model.bundle)?, options);
+            engine.facts = facts;
+            trial::check_tokenizer(&engine).await?;
+            trial::try_out(&mut engine).await?;
+            anyhow::Ok(Arc::new(engine))
         };
         let limit = Duration::from_secs(self.hang_timeout_s().into());
         let engine = timeout(limit, checked)
@@ -186,25 +188,29 @@ impl Worker<'_> {
             .group()
             .and(settings.address)
             .map_or("127.0.0.1".into(), |address| address.to_string());
+        let needs_image_flag = settings.kind == Kind::Vllm
+            && text.vision().is_some()
+            && launch::knows_flag(settings, IMAGE_FLAG).await?;
         let (child, server) = launch::start(
             settings,
             &Launch {
                 model: &model,
                 private,
                 context,
-                reads_images: text.vision().is_some(),
+                needs_image_flag,
                 engine: options,
                 address,
             },
         )?;
-        let engine = self.engine(server, "model".into(), text, options)?;
+        let mut engine = self.engine(server, "model".into(), text, options);
         let serving = async {
             // The other ranks have no API, and get no jobs.
             if options.group().is_none_or(|group| group.rank == 0) {
                 launch::listening(&engine.server).await;
-                launch::try_out(&engine).await?;
+                engine.facts = trial::facts(settings.kind, &engine.server).await?;
+                trial::try_out(&mut engine).await?;
             }
-            self.carry(&engine, options.max_batch).await
+            self.carry(&Arc::new(engine), options.max_batch).await
         };
         tokio::select! {
             biased;
@@ -269,28 +275,23 @@ impl Worker<'_> {
         }
     }
 
-    fn engine(
-        &self,
-        server: Server,
-        model: String,
-        text: Text,
-        options: &EngineOptions,
-    ) -> anyhow::Result<Arc<Engine>> {
+    /// An engine that has not been tried yet.
+    fn engine(&self, server: Server, model: String, text: Text, options: &EngineOptions) -> Engine {
         let kind = self.setup.settings.kind;
         let is_ours = !options.is_attached();
-        let is_llama = kind == Kind::LlamaCpp;
-        Ok(Arc::new(Engine {
-            slots: (is_llama && is_ours).then(|| Slots::new(options.max_batch)),
-            grammars: is_llama
-                .then(|| Compiler::new(&text).map(Arc::new))
-                .transpose()?,
+        Engine {
+            slots: (kind == Kind::LlamaCpp && is_ours).then(|| Slots::new(options.max_batch)),
+            compiler: Compiler::new(&text).ok().map(Arc::new),
+            facts: Facts::default(),
+            grammars: Grammars::Always,
+            no_images: None,
             silent_ms: 0.into(),
             kind,
             server,
             model,
             is_ours,
             text,
-        }))
+        }
     }
 
     fn hang_timeout_s(&self) -> u32 {

@@ -83,11 +83,26 @@ pub enum Error {
     },
     #[error("no controller can provide the model's key: {0}")]
     Key(String),
+    #[error("{0}")]
+    Room(std::io::Error),
     #[error("cannot check {}: {source}", path.display())]
     Check {
         path: PathBuf,
         source: std::io::Error,
     },
+}
+
+/// Fails before the first byte, rather than hours later at the last file.
+async fn check_room(files: &[&File], store: &Store) -> Result<(), Error> {
+    let sizes: BTreeMap<Hash, u64> = files.iter().map(|file| (file.hash, file.bytes)).collect();
+    let store = store.clone();
+    let check = move || {
+        let missing = |(hash, bytes): (Hash, u64)| bytes.saturating_sub(store.allocated(&hash));
+        store.check_room(sizes.into_iter().map(missing).sum())
+    };
+    izar_common::tasks::blocking(check)
+        .await
+        .map_err(Error::Room)
 }
 
 /// Returns the reason to stop a worker, once a file of its models is found to be damaged.
@@ -151,6 +166,7 @@ impl Sources {
         let text = Some(&manifest.text).filter(|_| !matches!(manifest.kind, Kind::Echo { .. }));
         let mut missing: Vec<_> = manifest.files.iter().chain(text).collect();
         missing.retain(|file| !store.has(&file.hash));
+        check_room(&missing, store).await?;
         self.fetch_all(&missing, store, &progress).await?;
         let model = manifest
             .files

@@ -1,8 +1,9 @@
 //! Deletes the files of models that were removed from the cluster.
 //!
 //! Files of registered models stay even if no worker needs them now, because the models may be
-//! deployed again. Files that the newest assignment needs always stay.
+//! deployed again, until an operator prunes them. Files that the newest assignment needs always stay.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use izar_common::blob::Store;
@@ -23,7 +24,7 @@ pub async fn run(mut assignments: watch::Receiver<Option<Assignment>>, store: St
             .as_ref()
             .map(|assignment| assignment.files.clone());
         if newest.is_some() && newest != swept {
-            while !sweep(&assignments, &store).await {
+            while !sweep(&assignments, &store, None).await {
                 tokio::time::sleep(RETRY).await;
             }
             swept = newest;
@@ -34,8 +35,12 @@ pub async fn run(mut assignments: watch::Receiver<Option<Assignment>>, store: St
     }
 }
 
-/// Returns false if the sweep must be tried again later.
-async fn sweep(assignments: &watch::Receiver<Option<Assignment>>, store: &Store) -> bool {
+/// With `keep`, only those files of registered models stay. Returns false if the sweep must be tried again later.
+pub(super) async fn sweep(
+    assignments: &watch::Receiver<Option<Assignment>>,
+    store: &Store,
+    keep: Option<BTreeSet<u64>>,
+) -> bool {
     let (assignments, store) = (assignments.clone(), store.clone());
     let work = move || {
         let Some(sweep) = store.sweep()? else {
@@ -45,12 +50,14 @@ async fn sweep(assignments: &watch::Receiver<Option<Assignment>>, store: &Store)
         let Some(Assignment { workers, files, .. }) = assignments.borrow().clone() else {
             return Ok(None);
         };
+        let keep = keep.unwrap_or_else(|| BTreeSet::from_iter(files));
         let needed = |hash: &Hash| {
             let assigned = workers
                 .iter()
+                .filter(|worker| !worker.engine.is_attached())
                 .flat_map(|worker| worker.manifest.all_files())
                 .any(|file| file.hash == *hash);
-            assigned || files.binary_search(&hash.short()).is_ok()
+            assigned || keep.contains(&hash.short())
         };
         sweep.keep_only(needed).map(Some)
     };
@@ -60,7 +67,7 @@ async fn sweep(assignments: &watch::Receiver<Option<Assignment>>, store: &Store)
         .flatten()
     {
         Ok(Some(removed)) if removed.files > 0 => {
-            log::info!(files = removed.files, bytes = removed.bytes; "deleted the files of removed models");
+            log::info!(files = removed.files, bytes = removed.bytes; "deleted unused model files");
             true
         }
         Ok(removed) => removed.is_some(),

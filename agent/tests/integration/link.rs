@@ -67,6 +67,7 @@ impl Agent {
         let watched = Watched {
             certificates: Arc::new(Certificates::new(tls, None)),
             disk: Arc::default(),
+            models: Default::default(),
             cards: tokio::sync::watch::channel(None).1,
             troubles: tokio::sync::watch::channel(Default::default()).1,
         };

@@ -94,7 +94,9 @@ fn judge(
     let again = |place: &Path| {
         let place = place.display();
         match encrypted {
-            true => format!("systemd-creds encrypt --name={name} KEY {place} (docs/systemd.md)"),
+            true => format!(
+                "systemd-creds encrypt --tpm2-pcrs=16 --name={name} KEY {place} (docs/systemd.md)"
+            ),
             false => format!("run site.yml again, or put the secret at {place} (docs/systemd.md)"),
         }
     };

@@ -4,6 +4,7 @@ use izar_admin_types::storage::ObjectStore;
 use izar_client::admin::Admin;
 
 use super::Finding;
+use crate::objects::{VERSIONED, VERSIONED_FIX};
 
 const CHECK: &str = "object store";
 
@@ -31,6 +32,8 @@ pub async fn examine(admin: &Admin) -> Option<Finding> {
             found,
             "if this site replaces the original, run: izar objects adopt",
         )
+    } else if store.versioned {
+        Finding::warning(CHECK, VERSIONED, VERSIONED_FIX)
     } else if store.read_only {
         Finding::ok(
             CHECK,

@@ -9,7 +9,9 @@ use izar_admin_types::Models;
 use izar_client::admin::escape;
 use izar_common::wire::agent::Quant;
 use izar_formats::model::weights::Source;
+use izar_formats::{gguf, published};
 use izar_hub::Reference;
+use izar_scheduler::disks::{Disk, Need};
 use izar_scheduler::sizing::MEMORY_SHARE;
 use izar_scheduler::sizing::hardware::Hardware;
 use izar_scheduler::sizing::report::{Given, Layout, Report, Server};
@@ -48,7 +50,7 @@ pub async fn run(plan: &Plan, common: &Common) -> anyhow::Result<()> {
     let path = Path::new(&plan.model);
     let report = if path.exists() {
         let footprint = read(path).with_context(|| format!("read {}", path.display()))?;
-        compute(plan, &footprint, common).await?
+        compute(plan, &footprint, file_bytes(path), common).await?
     } else if let Some(model) = Reference::unless_file(&plan.model)
         && !is_imported(&plan.model, common).await
     {
@@ -59,7 +61,12 @@ pub async fn run(plan: &Plan, common: &Common) -> anyhow::Result<()> {
         let footprint = outline.footprint().context(
             "only language models need a plan; others take about the size of their files",
         )?;
-        compute(plan, footprint, common).await?
+        let weights = outline
+            .files()
+            .iter()
+            .filter(|file| is_weights(file.path.as_str()));
+        let file_bytes = weights.map(|file| file.bytes).sum();
+        compute(plan, footprint, Some(file_bytes), common).await?
     } else {
         let asked = common.admin().get(&question(plan)).await;
         asked
@@ -104,7 +111,12 @@ fn read(path: &Path) -> anyhow::Result<Footprint> {
 }
 
 /// Plans a model that is not imported.
-async fn compute(plan: &Plan, footprint: &Footprint, common: &Common) -> anyhow::Result<Report> {
+async fn compute(
+    plan: &Plan,
+    footprint: &Footprint,
+    file_bytes: Option<u64>,
+    common: &Common,
+) -> anyhow::Result<Report> {
     let hardware = match &plan.gpus {
         Some(gpus) => vec![gpus.clone()],
         None => servers(common)
@@ -117,13 +129,55 @@ async fn compute(plan: &Plan, footprint: &Footprint, common: &Common) -> anyhow:
         max_batch: plan.max_batch,
         level: None,
     };
-    Report::new(footprint, hardware, given).map_err(|why| anyhow!(why))
+    let mut report = Report::new(footprint, hardware, given).map_err(|why| anyhow!(why))?;
+    if let Some(file_bytes) = file_bytes {
+        let mut disks: Vec<Disk> = match plan.gpus {
+            Some(_) => Vec::new(),
+            // A controller of version 0.2.0 lists none.
+            None => {
+                serde_json::from_value(known(common).await?["disks"].take()).unwrap_or_default()
+            }
+        };
+        for disk in &mut disks {
+            disk.needed_bytes = file_bytes;
+        }
+        report.disks = Some(Need::new(file_bytes, disks));
+    }
+    Ok(report)
+}
+
+fn is_weights(name: &str) -> bool {
+    published::is_weights(name) || name.ends_with(".gguf")
+}
+
+/// The size of a local model's weights, if all of them are there.
+fn file_bytes(path: &Path) -> Option<u64> {
+    Source::open(path).ok()?;
+    let files = match path.is_dir() {
+        true => {
+            let entries = std::fs::read_dir(path).ok()?.flatten();
+            let names =
+                Vec::from_iter(entries.filter_map(|entry| entry.file_name().into_string().ok()));
+            let weights = published::weights(&Vec::from_iter(names.iter().map(String::as_str)));
+            weights.iter().map(|name| path.join(name)).collect()
+        }
+        false => gguf::parts(path).ok()?,
+    };
+    files
+        .iter()
+        .map(|file| Some(file.metadata().ok()?.len()))
+        .sum()
 }
 
 /// The kinds of servers that are connected.
 pub async fn servers(common: &Common) -> anyhow::Result<Vec<Hardware>> {
-    let mut known: Value = common.admin().get("/v1/hardware").await?;
-    Ok(serde_json::from_value(known["servers"].take())?)
+    Ok(serde_json::from_value(
+        known(common).await?["servers"].take(),
+    )?)
+}
+
+async fn known(common: &Common) -> anyhow::Result<Value> {
+    common.admin().get("/v1/hardware").await
 }
 
 fn question(plan: &Plan) -> String {
@@ -147,11 +201,27 @@ fn question(plan: &Plan) -> String {
 
 fn human(report: &Report) -> String {
     let tables: String = report.servers.iter().map(human_server).collect();
+    let disks: String = report.disks.iter().map(human_disks).collect();
     format!(
         "{tables}Memory is for each GPU or host, with nothing else on it. The full context has {} tokens.\n\
-         REQUESTS of {} tokens fit the cache together; a replica runs up to {} at once (--max-batch).\n",
+         REQUESTS of {} tokens fit the cache together; a replica runs up to {} at once (--max-batch).\n{disks}",
         report.context, report.request_tokens, report.max_batch
     )
+}
+
+fn human_disks(need: &Need) -> String {
+    let mut text = format!(
+        "The files take {} of disk on every controller, and on every agent that runs the model.\n",
+        show::bytes(need.file_bytes)
+    );
+    for disk in &need.too_small {
+        let [spare, needed] = [disk.spare_bytes, disk.needed_bytes].map(show::bytes);
+        let (role, node) = (disk.role, &disk.node);
+        text += &format!(
+            "The disk of {role} {node} is too small: it has room for {spare} of {needed}.\n"
+        );
+    }
+    text
 }
 
 fn human_server(server: &Server) -> String {

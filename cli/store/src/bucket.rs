@@ -62,8 +62,7 @@ impl Bucket {
     pub async fn begin(&self, name: &str, large: bool) -> anyhow::Result<Upload> {
         let parts = self
             .client
-            .store
-            .put_multipart(&self.path(name))
+            .upload(&self.path(name))
             .await
             .map_err(|error| self.explain(error))?;
         let part_bytes = if large { LARGE_PART_BYTES } else { PART_BYTES };

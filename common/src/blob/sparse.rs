@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use tokio::sync::OwnedMutexGuard;
@@ -31,8 +31,7 @@ impl Store {
                 return Ok(None);
             }
             let path = store.partial(&hash);
-            let allocated = path.metadata().map_or(0, |file| file.blocks() * 512);
-            store.check_room(bytes.saturating_sub(allocated))?;
+            store.check_room(bytes.saturating_sub(store.allocated(&hash)))?;
 
             let file = File::options()
                 .read(true)

@@ -33,7 +33,8 @@ pub struct Progress {
 /// A complete copy that has no name in the store yet.
 #[derive(Debug)]
 pub struct Staged {
-    copy: PathBuf,
+    /// `None` if the store has the file already.
+    copy: Option<PathBuf>,
     /// The hash of the copy.
     pub hash: Hash,
     pub bytes: u64,
@@ -50,33 +51,44 @@ struct Original<'a> {
 }
 
 impl Store {
-    /// Copies and hashes files, and encrypts them if there is a key. Blocks on disk I/O. Only one call may run at a time.
+    /// Copies and hashes the files that the store lacks, and encrypts them if there is a key. Before the first
+    /// byte, `admit` gets their size, and may refuse.
+    ///
+    /// Blocks on disk I/O. Only one call may run at a time, and the store must be held.
     pub fn stage(
         &self,
         paths: &[PathBuf],
         key: Option<&DataKey>,
+        admit: &dyn Fn(u64) -> anyhow::Result<()>,
         report: &dyn Fn(Progress),
     ) -> anyhow::Result<Vec<Staged>> {
         let copies: Vec<_> = paths
             .iter()
             .map(|path| self.copy_of(path, key))
             .collect::<Result<_, _>>()?;
-        for entry in std::fs::read_dir(&self.0.dir)? {
-            let old = entry?.path();
-            if old.extension() == Some(ENDING.as_ref())
-                && copies.iter().all(|(copy, _)| *copy != old)
-            {
-                std::fs::remove_file(old)?;
-            }
-        }
-        let (total, mut before) = (copies.iter().map(|(_, bytes)| bytes).sum(), 0);
+        self.remove_staged(|old| copies.iter().any(|(copy, _)| copy == old))?;
+        let total = copies.iter().map(|(_, bytes)| bytes).sum();
+        let stored = match key {
+            Some(_) => vec![None; paths.len()],
+            None => self.find_stored(paths, &|done| report(Progress { done, total }))?,
+        };
+        let new = || {
+            let pairs = copies.iter().zip(&stored);
+            pairs.filter_map(|(copy, hash)| hash.is_none().then_some(copy))
+        };
         let uncopied = |(copy, bytes): &(PathBuf, u64)| {
             bytes.saturating_sub(copy.metadata().map_or(0, |copy| copy.len()))
         };
-        self.check_room(copies.iter().map(uncopied).sum())?;
+        let new_bytes = new().map(|(_, bytes)| bytes).sum();
+        self.check_room(new().map(uncopied).sum())?;
+        admit(new_bytes)?;
 
-        let mut staged = Vec::new();
-        for (path, (copy, bytes)) in paths.iter().zip(copies) {
+        let (mut staged, mut before) = (Vec::new(), total - new_bytes);
+        for ((path, (copy, bytes)), stored) in paths.iter().zip(copies).zip(stored) {
+            if let Some(hash) = stored {
+                staged.push(Staged::plain(None, hash, bytes));
+                continue;
+            }
             let advance = |done| {
                 report(Progress {
                     done: before + done,
@@ -87,19 +99,15 @@ impl Store {
             };
             let made = match key {
                 Some(key) => encrypt(path, &copy, key, &advance),
-                None => resume(path, &copy, &advance).map(|hash| Staged {
-                    copy: copy.clone(),
-                    hash,
-                    bytes,
-                    original: hash,
-                }),
+                None => resume(path, &copy, &advance)
+                    .map(|hash| Staged::plain(Some(copy.clone()), hash, bytes)),
             };
             // A full disk must not stay full: the Raft log may be on it.
             if made
                 .as_ref()
                 .is_err_and(|error| error.kind() == io::ErrorKind::StorageFull)
             {
-                self.stage(&[], None, report)?;
+                self.remove_staged(|_| false)?;
             }
             let made = made
                 .with_context(|| format!("copy {} to {}", path.display(), self.0.dir.display()))?;
@@ -116,7 +124,21 @@ impl Store {
 
     /// Gives a copy its name.
     pub fn commit(&self, staged: &Staged) -> io::Result<()> {
-        self.name(&staged.copy, &staged.hash)
+        let name = |copy: &PathBuf| self.name(copy, &staged.hash);
+        staged.copy.iter().try_for_each(name)
+    }
+
+    /// Removes what interrupted imports have left, and returns its size. No import may be running.
+    pub fn remove_staged(&self, stays: impl Fn(&Path) -> bool) -> io::Result<u64> {
+        let mut bytes = 0;
+        for entry in std::fs::read_dir(&self.0.dir)? {
+            let old = entry?.path();
+            if old.extension() == Some(ENDING.as_ref()) && !stays(&old) {
+                bytes += old.metadata()?.len();
+                std::fs::remove_file(old)?;
+            }
+        }
+        Ok(bytes)
     }
 
     fn copy_of(&self, path: &Path, key: Option<&DataKey>) -> anyhow::Result<(PathBuf, u64)> {
@@ -139,17 +161,21 @@ impl Staged {
     /// Hashes a file that is already on the store's disk. Committing it moves the file.
     pub fn in_place(path: &Path) -> io::Result<Self> {
         let (hash, bytes) = hash_file(path)?;
-        Ok(Self {
-            copy: path.to_owned(),
-            hash,
-            bytes,
-            original: hash,
-        })
+        Ok(Self::plain(Some(path.to_owned()), hash, bytes))
     }
 
     /// Removes a copy that is wrong, so that the next attempt reads the original again.
     pub fn discard(&self) -> io::Result<()> {
-        std::fs::remove_file(&self.copy)
+        self.copy.iter().try_for_each(std::fs::remove_file)
+    }
+
+    fn plain(copy: Option<PathBuf>, hash: Hash, bytes: u64) -> Self {
+        Self {
+            copy,
+            hash,
+            bytes,
+            original: hash,
+        }
     }
 }
 
@@ -181,7 +207,7 @@ fn encrypt(
     to.flush()?;
     let (hash, bytes) = hash_file(copy)?;
     Ok(Staged {
-        copy: copy.to_owned(),
+        copy: Some(copy.to_owned()),
         hash,
         bytes,
         original: from.hasher.finish(),
@@ -230,13 +256,13 @@ mod tests {
         let stage = || {
             Store::open(&blobs)
                 .unwrap()
-                .stage(&paths, None, &|_| ())
+                .stage(&paths, None, &|_| Ok(()), &|_| ())
                 .unwrap()
                 .remove(0)
         };
         std::fs::write(&paths[0], [1; 3500]).unwrap();
         // The copy gets different bytes, to show which part is not copied again.
-        std::fs::write(stage().copy, [2; 2000]).unwrap();
+        std::fs::write(stage().copy.unwrap(), [2; 2000]).unwrap();
         assert_eq!(stage().hash, hash(&[&[2; 1000][..], &[1; 2500]].concat()));
 
         std::fs::write(&paths[0], [3; 3600]).unwrap();

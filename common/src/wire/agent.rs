@@ -3,6 +3,7 @@
 
 mod stored;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
@@ -16,7 +17,7 @@ use crate::draft::Draft;
 use crate::health::gpu::{Hold, RepairOrder};
 use crate::health::{Generation, Machine, Report};
 use crate::id::{DeploymentId, Hash, NumericsId, TurnId, WorkerId};
-use crate::manifest::Manifest;
+use crate::manifest::{File, Manifest};
 use crate::prefix::Sketch;
 use crate::seal::DataKey;
 use crate::tls::Revocation;
@@ -42,6 +43,8 @@ pub enum Up {
     Engines(Tagged<Offers>),
     /// Sent when it changes.
     Troubles(Tagged<Troubles>),
+    /// Sent when it changes.
+    ModelDisk(Tagged<ModelDisk>),
 }
 impl Wire for Up {
     const TYPE: u16 = 16;
@@ -54,7 +57,7 @@ impl Up {
         match self {
             Self::Report(_) | Self::Sketch { .. } | Self::Machine(_) => level::FIRST,
             Self::FellBack(_) | Self::Cards(_) | Self::Used(_) | Self::Engines(_) => level::SECOND,
-            Self::Troubles(_) => level::THIRD,
+            Self::Troubles(_) | Self::ModelDisk(_) => level::THIRD,
         }
     }
 }
@@ -64,6 +67,31 @@ impl Up {
 pub struct Troubles {
     pub panics: Vec<String>,
     pub damage: Vec<String>,
+}
+
+/// The disk on which an agent keeps model files.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ModelDisk {
+    /// How many more bytes models may take; `None` if the file system does not tell.
+    pub spare_bytes: Option<u64>,
+    /// The bytes that it has of each file, by [`Hash::short`].
+    pub files: BTreeMap<u64, u64>,
+}
+
+impl ModelDisk {
+    /// The most files that are listed, so that they fit a frame.
+    pub const FILES: usize = 40_000;
+
+    /// How many bytes of these files it still has to fetch. Each file counts once.
+    pub fn missing_bytes<'a>(&self, files: impl IntoIterator<Item = &'a File>) -> u64 {
+        let sizes = files
+            .into_iter()
+            .map(|file| (file.hash.short(), file.bytes));
+        let missing = |(id, bytes): (u64, u64)| {
+            bytes.saturating_sub(self.files.get(&id).copied().unwrap_or(0))
+        };
+        BTreeMap::from_iter(sizes).into_iter().map(missing).sum()
+    }
 }
 
 /// The fast paths that a worker has replaced with slower kernels.
@@ -121,10 +149,19 @@ pub enum Down {
     Revoked(Vec<Revocation>),
     /// The site's controllers. Sent on every session, and after each change. Level 2.
     Controllers(Tagged<super::peer::Controllers>),
+    /// An operator wants unused model files deleted. Level 3.
+    Prune(Tagged<Prune>),
 }
 impl Wire for Down {
     const TYPE: u16 = 17;
     const LIMIT: usize = 4 << 20;
+}
+
+/// What stays when an agent deletes model files, besides the files of its workers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Prune {
+    /// By [`Hash::short`].
+    pub keep: BTreeSet<u64>,
 }
 
 /// From an agent that is about to load an encrypted model.

@@ -27,6 +27,7 @@ use serde_json::{Value, json};
 
 use crate::Text;
 pub use calls::{Demands, Enforced};
+pub use thinking::Parts;
 
 /// The longest JSON schema in bytes: far more than people write by hand, and it still compiles
 /// within the limits below.

@@ -419,6 +419,14 @@ impl Text {
         self.thinking(prompt) != Thinking::Never
     }
 
+    /// The tokens that open the thinking, and the one that closes it, if the vocabulary has such a token.
+    pub fn thinking_tokens(&self) -> Option<(Vec<Token>, Token)> {
+        self.with_style(&[], |style| {
+            let [open, close] = style.format.thinking_tags();
+            Some((self.encode_part(open).ok()?, (style.token)(close)?.token))
+        })
+    }
+
     fn with_style<T>(&self, prompt: &[Token], make: impl FnOnce(&Style<'_>) -> T) -> T {
         let model = match &self.language {
             Language::Echo => None,

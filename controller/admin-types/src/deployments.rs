@@ -56,6 +56,27 @@ pub struct Begun {
     pub received: Vec<u64>,
 }
 
+/// `POST /v1/prune`: what was deleted.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.deployments.Pruned")]
+pub struct Pruned {
+    /// What interrupted imports had left on this controller.
+    pub controller_bytes: u64,
+    pub agents: Vec<PrunedAgent>,
+    /// Revisions that no deployment uses. Their files stay on the controllers until they are removed.
+    pub undeployed: Vec<Hash>,
+}
+
+/// What one agent has deleted.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "admin_types.deployments.PrunedAgent")]
+pub struct PrunedAgent {
+    pub agent: NodeId,
+    pub freed_bytes: u64,
+    /// Why it may still have unused files.
+    pub problem: Option<String>,
+}
+
 /// A deployment: its settings, and the state of each replica.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.deployments.DeploymentView")]

@@ -40,6 +40,9 @@ pub struct ObjectStore {
     #[serde(default)]
     pub read_only: bool,
     pub problem: Option<String>,
+    /// The bucket keeps old versions, so erased data remains there.
+    #[serde(default)]
+    pub versioned: bool,
     /// This site's folders under the prefix, oldest first. Each restore adds one.
     pub folders: Vec<String>,
     /// The site was restored, and may not delete its earlier objects yet.

@@ -17,6 +17,7 @@ mod clock;
 pub mod console;
 mod controllers;
 mod deploy;
+mod disks;
 mod download;
 mod drain;
 mod error;

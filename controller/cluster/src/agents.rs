@@ -64,6 +64,8 @@ struct Inner {
     given_up: AtomicU64,
     /// GPU repairs that ended while this controller led.
     repairs: Mutex<BTreeMap<(Action, RepairOutcome), u64>>,
+    /// Marked when an operator wants the agents' disks pruned.
+    prune: tokio::sync::watch::Sender<()>,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -93,6 +95,7 @@ impl Agents {
             tripwires,
             given_up: AtomicU64::new(0),
             repairs: Mutex::default(),
+            prune: Default::default(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
         };
@@ -205,6 +208,11 @@ impl Agents {
     /// Returns the memory that a language model needs. The fleet knows it from then on.
     pub async fn footprint(&self, model: &Model) -> Result<Arc<Footprint>, Unsized> {
         footprints::get(&self.inner, model).await
+    }
+
+    /// Asks the connected agents to delete the model files that they do not use.
+    pub fn prune(&self) {
+        self.inner.prune.send_replace(());
     }
 
     /// Returns a copy of what is known about all agents.

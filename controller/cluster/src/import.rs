@@ -8,6 +8,7 @@
 
 mod checksums;
 mod external;
+mod peers;
 pub mod pulls;
 
 use std::collections::BTreeSet;
@@ -26,6 +27,8 @@ use izar_formats::safetensors::{self, Checkpoint, Fault, INDEX};
 use izar_formats::{gguf, model, published};
 use izar_text::{Bundle, Pooling, Text};
 use tokio::sync::watch;
+
+pub use peers::Peers;
 
 /// The name of the text bundle in a manifest.
 const TEXT_FILE: &str = "text.json";
@@ -99,6 +102,8 @@ pub struct Given {
     pub key: Option<(DataKey, WrappedKey)>,
     /// Whether the files are those of a pull, which are moved instead of copied.
     pub is_pulled: bool,
+    /// The other controllers, which will fetch the files.
+    pub peers: Peers,
     /// Where the import reports its progress.
     pub progress: watch::Sender<blob::Progress>,
 }
@@ -306,7 +311,16 @@ fn import_folder(
         let mut bundle = Bundle::from_folder(folder).map_err(unusable)?;
         let mut tensors = config.tensors();
         match source.check_vision().map_err(unsupported)? {
-            Some(vision) => tensors.extend(vision.tensors()),
+            Some(vision) => {
+                tensors.extend(vision.tensors());
+                // An external engine builds its image processor from these.
+                let settings = external::companions(folder)?.into_iter();
+                let settings = settings.filter(|name| name.ends_with(".json") && name != INDEX);
+                let settings = settings.map(|name| folder.join(name));
+                paths.extend(Vec::from_iter(
+                    settings.filter(|path| !paths.contains(path)),
+                ));
+            }
             None => bundle.vision = None,
         }
         (bundle, shape, tensors)
@@ -545,7 +559,7 @@ fn store_files(
     let report = |now| given.progress.send_modify(|progress| *progress = now);
     let copies = match given.key.as_ref().map(|(key, _)| key) {
         None if given.is_pulled => pulls::stage(paths, report),
-        key => store.stage(paths, key, &report),
+        key => store.stage(paths, key, &|bytes| given.peers.admit(bytes), &report),
     };
     let copies = copies.map_err(failed)?;
     for (path, copy) in paths.iter().zip(&copies) {

@@ -1,9 +1,10 @@
-//! HTTP to a hub: the token, the proxy, CAs, redirects, ranges, retries, and what each refusal means.
+//! HTTP to a hub: the token, the proxy, CAs, redirects, ranges, and what each refusal means.
 //!
 //! After a redirect, the token goes only to the hub's own origin, not even to another port of its host.
 //! Errors name only the origin of a URL, whose query may be a credential.
 
 use std::io::{self, Read};
+use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -13,17 +14,15 @@ use izar_http::blocking::{self, Reader, Timeout};
 use izar_http::{Body, Cas, Client, Connector, Proxy, Route, Tls};
 use url::Url;
 
+use crate::retry::{self, Transient, retry};
 use crate::settings::{Hub, Settings};
 
 /// A renamed repository behind a mirror and a CDN takes three.
 const REDIRECTS: usize = 10;
 /// A caching mirror may be silent while it fetches a file itself.
 const SILENCE: Duration = Duration::from_secs(300);
-/// How often a step is tried that makes no progress. The pauses double.
-const ATTEMPTS: u32 = 5;
-const FIRST_PAUSE: Duration = Duration::from_millis(500);
-/// The longest `Retry-After` that is obeyed: the window of Hugging Face's rate limits.
-const LONGEST_PAUSE: Duration = Duration::from_secs(300);
+/// The most that one request asks for. Hugging Face's storage refuses to send a very large file at once.
+const RANGE_BYTES: u64 = 4 << 30;
 /// The largest page of a listing. 3,000 files take about 2 MB.
 const PAGE_BYTES: u64 = 16 << 20;
 
@@ -40,14 +39,6 @@ pub struct Page {
     pub json: serde_json::Value,
     /// The query that asks for the next page.
     pub next: Option<String>,
-}
-
-/// A failure that another attempt may not have.
-#[derive(Debug, thiserror::Error)]
-#[error("{reason}")]
-pub struct Transient {
-    reason: String,
-    retry_after: Duration,
 }
 
 impl Connection {
@@ -105,7 +96,7 @@ impl Connection {
     /// Calls the API, with retries.
     pub fn page(&self, url: &Url) -> anyhow::Result<Page> {
         retry(|| {
-            let response = self.get(url, 0)?;
+            let response = self.get(url, None)?;
             let next = next_query(header(&response, "link"));
             let mut text = Vec::new();
             let mut body = response.into_body().take(PAGE_BYTES);
@@ -120,9 +111,10 @@ impl Connection {
         })
     }
 
-    /// Reads a file from `offset` on.
-    pub fn open(&self, url: &Url, offset: u64) -> anyhow::Result<impl Read + use<>> {
-        let response = self.get(url, offset)?;
+    /// Reads a file of `bytes` from `offset` on. It may end after [`RANGE_BYTES`].
+    pub fn open(&self, url: &Url, offset: u64, bytes: u64) -> anyhow::Result<impl Read + use<>> {
+        let range = offset..bytes.min(offset + RANGE_BYTES);
+        let response = self.get(url, Some(range).filter(|range| !range.is_empty()))?;
         // ModelScope ignores ranges of small files, and may answer a range with status 200.
         let start = match header(&response, "content-range").strip_prefix("bytes ") {
             Some(range) => range.split('-').next().and_then(|start| start.parse().ok()),
@@ -136,7 +128,7 @@ impl Connection {
         Ok(body)
     }
 
-    fn get(&self, url: &Url, offset: u64) -> anyhow::Result<Response<Reader>> {
+    fn get(&self, url: &Url, range: Option<Range<u64>>) -> anyhow::Result<Response<Reader>> {
         let mut url = url.clone();
         for _ in 0..=REDIRECTS {
             ensure!(
@@ -145,8 +137,8 @@ impl Connection {
                 origin(&url)
             );
             let mut request = Request::get(url.as_str()).header("accept-encoding", "identity");
-            if offset > 0 {
-                request = request.header("range", format!("bytes={offset}-"));
+            if let Some(Range { start, end }) = &range {
+                request = request.header("range", format!("bytes={start}-{}", end - 1));
             }
             if let Some(token) = &self.token
                 && url.origin() == self.endpoint.origin()
@@ -202,10 +194,16 @@ impl Connection {
         };
         match (response.status().as_u16(), header(response, "x-error-code")) {
             (408 | 429 | 500.., _) => {
-                let seconds = header(response, "retry-after").parse().unwrap_or(0);
+                // `RateLimit` comes with other answers too, but only describes the quota then.
+                let is_limited = response.status() == 429;
+                let limit = if is_limited {
+                    header(response, "ratelimit")
+                } else {
+                    ""
+                };
                 anyhow!(Transient {
                     reason: format!("{answer}; try again later"),
-                    retry_after: Duration::from_secs(seconds).min(LONGEST_PAUSE),
+                    retry_after: retry::asked_pause(header(response, "retry-after"), limit),
                 })
             }
             (_, "GatedRepo") => anyhow!(
@@ -222,28 +220,6 @@ impl Connection {
             _ => anyhow!("{answer}; check that the proxy and the firewall allow this host"),
         }
     }
-}
-
-impl Transient {
-    /// The failure of reading a body.
-    pub fn broken(error: io::Error) -> Self {
-        Self {
-            reason: format!("the download broke off ({error})"),
-            retry_after: Duration::ZERO,
-        }
-    }
-}
-
-/// Repeats a step while its failure is [`Transient`].
-pub fn retry<T>(mut step: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    for attempt in 0..ATTEMPTS - 1 {
-        let transient: Transient = match step() {
-            Ok(value) => return Ok(value),
-            Err(error) => error.downcast()?,
-        };
-        std::thread::sleep(transient.retry_after.max(FIRST_PAUSE * (1 << attempt)));
-    }
-    step()
 }
 
 fn tls(files: &[PathBuf]) -> anyhow::Result<Tls> {

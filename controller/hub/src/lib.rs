@@ -15,6 +15,7 @@ mod local;
 mod names;
 mod outline;
 mod repository;
+mod retry;
 mod select;
 mod settings;
 pub mod sums;

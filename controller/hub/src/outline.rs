@@ -20,10 +20,10 @@ use izar_sizing::Footprint;
 use izar_text::Bundle;
 use tempfile::TempDir;
 
-use crate::connection::{Transient, retry};
 use crate::download::{self, Destination, Origin};
 use crate::names::{FilePath, Reference};
 use crate::repository::{Repository, SMALL_BYTES};
+use crate::retry::{Transient, retry};
 use crate::select::{self, FILE_LIMIT};
 use crate::settings::Settings;
 use crate::sums::File;

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::io::Read;
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use izar_common::blob;
@@ -11,8 +12,9 @@ use izar_common::id::Hash;
 use ring::digest;
 use serde_json::Value;
 
-use crate::connection::{Connection, Transient, retry};
+use crate::connection::Connection;
 use crate::names::{FilePath, Reference};
+use crate::retry::{Transient, retry};
 use crate::select::{is_for_engines, is_model_file};
 use crate::settings::{Hub, Settings};
 
@@ -26,6 +28,8 @@ pub const SMALL_BYTES: u64 = 64 << 20;
 /// A repository whose files have been listed.
 pub struct Repository {
     connection: Connection,
+    /// See [`Settings::retry_for`].
+    pub retry_for: Duration,
     reference: Reference,
     /// On Hugging Face a commit, so that a push during the download does no harm.
     pub revision: String,
@@ -45,6 +49,7 @@ impl Repository {
     pub fn list(settings: &Settings, reference: &Reference) -> anyhow::Result<Self> {
         let mut repository = Self {
             connection: Connection::new(settings)?,
+            retry_for: settings.retry_for,
             reference: reference.clone(),
             revision: settings.revision.clone(),
             entries: BTreeMap::new(),
@@ -70,7 +75,7 @@ impl Repository {
                 &[("Revision", &self.revision), ("FilePath", path.as_str())],
             ),
         };
-        self.connection.open(&url, offset)
+        self.connection.open(&url, offset, self.entries[path].bytes)
     }
 
     /// Downloads one of the entries into memory, and checks its hash.

@@ -13,7 +13,7 @@ use crate::names::FilePath;
 pub const FILE_LIMIT: usize = 1000;
 
 /// What an import reads of a checkpoint, besides its weights and an encoder's modules.
-const CONFIGURATION: [&str; 16] = [
+const CONFIGURATION: [&str; 17] = [
     "additional_chat_templates/tool_use.jinja",
     "chat_template.jinja",
     "chat_template.json",
@@ -29,6 +29,7 @@ const CONFIGURATION: [&str; 16] = [
     "tiktoken.model",
     "tokenizer.json",
     "tokenizer_config.json",
+    "video_preprocessor_config.json",
     "vocab.txt",
 ];
 

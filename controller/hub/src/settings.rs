@@ -2,6 +2,10 @@
 
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::time::Duration;
+
+/// Twice the window of Hugging Face's rate limits.
+const RETRY_FOR: Duration = Duration::from_secs(600);
 
 /// Where the Debian, Red Hat and SUSE families keep their CAs.
 const SYSTEM_CAS: [&str; 3] = [
@@ -28,6 +32,8 @@ pub struct Settings {
     pub proxy: Option<String>,
     /// PEM files with the CAs to trust.
     pub cas: Vec<PathBuf>,
+    /// How long a download goes on trying while it gets nothing but errors.
+    pub retry_for: Duration,
 }
 
 impl Hub {
@@ -75,6 +81,7 @@ impl Settings {
             revision: revision.to_owned(),
             token: variable(hub.token_variable()),
             proxy: None,
+            retry_for: RETRY_FOR,
             cas: cas
                 .map(PathBuf::from)
                 .filter(|file| file.is_file())

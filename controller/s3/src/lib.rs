@@ -17,9 +17,9 @@ use futures_util::{StreamExt, TryStreamExt};
 use hyper::body::Bytes;
 use izar_common::tls::MinVersion;
 use izar_config::objects::split;
-use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
 use object_store::path::Path;
-use object_store::{BackoffConfig, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{BackoffConfig, MultipartUpload, ObjectStore, ObjectStoreExt, RetryConfig};
 
 pub use access::{Access, Names};
 pub use error::Error;
@@ -34,6 +34,8 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 pub struct Client {
     /// For uploads in parts, and streams.
     pub store: Arc<AmazonS3>,
+    /// The same, but each part has a checksum.
+    checked: Arc<AmazonS3>,
     pub bucket: String,
     pub prefix: Path,
     endpoint: String,
@@ -92,8 +94,10 @@ impl Client {
         if let Some(token) = access.token {
             builder = builder.with_token(token);
         }
+        let build = |builder: AmazonS3Builder| builder.build().with_context(|| url.to_owned());
         Ok(Self {
-            store: Arc::new(builder.build().with_context(|| url.to_owned())?),
+            store: Arc::new(build(builder.clone())?),
+            checked: Arc::new(build(builder.with_checksum_algorithm(Checksum::SHA256))?),
             bucket: bucket.to_owned(),
             prefix: Path::parse(prefix)?,
             endpoint,
@@ -103,13 +107,38 @@ impl Client {
         })
     }
 
-    /// Stores or replaces an object.
-    pub async fn put(&self, name: &str, content: Bytes) -> Result<(), Error> {
+    /// Stores or replaces an object. Returns whether the store keeps the versions that are replaced or deleted.
+    pub async fn put(&self, name: &str, content: Bytes) -> Result<bool, Error> {
         let stored = self.store.put(&self.path(name), content.into()).await;
-        stored.map(drop).map_err(|error| self.explain(error))
+        let version = stored.map_err(|error| self.explain(error))?.version;
+        Ok(version.is_some_and(|id| id != "null"))
     }
 
-    /// Reads a range of an object, or less if it ends earlier. `None` if there is no such object.
+    /// Begins an upload in parts. They carry checksums, which AWS demands under object lock, unless the store refuses
+    /// that.
+    pub async fn upload(&self, path: &Path) -> object_store::Result<Box<dyn MultipartUpload>> {
+        let is_unsupported = |error: &object_store::Error| {
+            let text = error.to_string().to_lowercase();
+            text.contains("checksum") || text.contains("notimplemented")
+        };
+        match self.checked.put_multipart(path).await {
+            Err(error) if is_unsupported(&error) => self.store.put_multipart(path).await,
+            begun => begun,
+        }
+    }
+
+    /// Reads a whole object. `None` if there is no such object, or if it has more than `limit` bytes.
+    pub async fn get_whole(&self, name: &str, limit: u64) -> Result<Option<Bytes>, Error> {
+        let found = self.if_present(self.store.get(&self.path(name)).await)?;
+        match found.filter(|found| found.meta.size <= limit) {
+            Some(found) => self.if_present(found.bytes().await),
+            None => Ok(None),
+        }
+    }
+
+    /// Reads a range of an object. `None` if there is no such object.
+    ///
+    /// The range must not go beyond the object's end: Aliyun OSS would then send the whole object.
     pub async fn get(&self, name: &str, range: Range<u64>) -> Result<Option<Bytes>, Error> {
         self.if_present(self.store.get_range(&self.path(name), range).await)
     }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use izar_common::health::{Machine, Report, WorkerReport, WorkerState};
 use izar_common::id::{Hash, NodeId, WorkerId};
-use izar_common::wire::agent::{Cards, EngineOptions, Troubles};
+use izar_common::wire::agent::{Cards, EngineOptions, ModelDisk, Troubles};
 use izar_common::wire::external::Offers;
 use izar_sizing::Footprint;
 use serde::Serialize;
@@ -62,6 +62,9 @@ pub struct AgentView {
     /// Its failed tasks and damaged files.
     #[serde(skip)]
     pub troubles: Troubles,
+    /// The disk of its model files, once it has said so.
+    #[serde(skip)]
+    pub model_disk: Option<Arc<ModelDisk>>,
     /// Its external engines.
     #[serde(skip)]
     pub offers: Offers,
@@ -173,6 +176,7 @@ impl Fleet {
         // The agent may have restarted, so its old report no longer counts.
         view.report = None;
         view.cards = None;
+        view.model_disk = None;
         view.offers = Offers::default();
         view.used_ms.clear();
         view.others.clear();

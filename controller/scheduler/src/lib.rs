@@ -8,10 +8,12 @@
 #![forbid(unsafe_code)]
 
 pub mod cards;
+pub mod disks;
 pub mod fixture;
 pub mod fleet;
 pub mod gpus;
 pub mod idle;
+mod offload;
 pub mod paces;
 pub mod planner;
 pub mod prefixes;

@@ -17,8 +17,8 @@ use izar_common::tune::{Content, Example, Order, Reply, Step};
 use izar_common::wire::Tagged;
 use izar_common::wire::agent::{
     Activations, Assignment, CacheType, Card, Cards, Device, Down, EngineOptions, FellBack,
-    Kernels, KeyReply, KeyRequest, Quant, Recall, Recalled, Resume, Resumed, Submit, Troubles, Up,
-    Used, WorkerSpec,
+    Kernels, KeyReply, KeyRequest, ModelDisk, Prune, Quant, Recall, Recalled, Resume, Resumed,
+    Submit, Troubles, Up, Used, WorkerSpec,
 };
 use izar_common::wire::external::{self, External, Group, Offer, Offers};
 use izar_common::wire::logs::{LogLines, LogRequest, Wanted};
@@ -89,6 +89,7 @@ pub fn agent(frames: &mut Frames) {
         Up::Used(_) => "used",
         Up::Engines(_) => "engines",
         Up::Troubles(_) => "troubles",
+        Up::ModelDisk(_) => "model-disk",
     };
     let machine = Machine {
         certificate_expires: 1_800_000_000,
@@ -101,6 +102,10 @@ pub fn agent(frames: &mut Frames) {
             sketch: sketch(),
         },
         Up::Machine(machine),
+        Up::ModelDisk(Tagged(ModelDisk {
+            spare_bytes: Some(1 << 38),
+            files: [(300, 1 << 32)].into(),
+        })),
         Up::Troubles(Tagged(Troubles {
             panics: vec!["the task scrub panicked".into()],
             damage: vec!["a file is damaged".into()],
@@ -204,6 +209,7 @@ pub fn agent(frames: &mut Frames) {
         Down::Tripwire(_) => "tripwire",
         Down::Revoked(_) => "revoked",
         Down::Controllers(_) => "controllers",
+        Down::Prune(_) => "prune",
     };
     let assignment = Down::Assignment(Assignment {
         generation,
@@ -224,6 +230,7 @@ pub fn agent(frames: &mut Frames) {
         tripwire,
         controllers,
         Down::Revoked(vec![revocation()]),
+        Down::Prune(Tagged(Prune { keep: [300].into() })),
     ] {
         frames.check("down", down(&message), &message);
     }

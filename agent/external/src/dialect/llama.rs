@@ -15,7 +15,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use super::{Ask, Dialect, Event, Launch, check, flags, unenforced};
+use super::{Ask, Dialect, Event, Facts, Launch, check, flags, number, unenforced};
 use crate::http::{Address, Complaint, Server};
 
 pub struct Llama;
@@ -42,6 +42,7 @@ struct Score {
 
 #[derive(Deserialize)]
 struct Progress {
+    total: usize,
     cache: u32,
 }
 
@@ -91,6 +92,22 @@ impl Dialect for Llama {
         })
     }
 
+    fn oldest(&self) -> Option<&'static str> {
+        None
+    }
+
+    fn about(&self) -> &'static str {
+        "/props"
+    }
+
+    fn facts(&self, about: &Value) -> Facts {
+        Facts {
+            version: about["build_info"].as_str().map(str::to_owned),
+            context: number(&about["default_generation_settings"]["n_ctx"]),
+            needs_seed: false,
+        }
+    }
+
     fn request(&self, ask: &Ask<'_>) -> anyhow::Result<(&'static str, Value)> {
         // It takes images only beside a prompt as text, in which users could write special tokens.
         ensure!(
@@ -125,8 +142,9 @@ impl Dialect for Llama {
     fn event(&self, data: &[u8], seen: usize, text: &Text) -> anyhow::Result<Event> {
         let mut chunk: Chunk = serde_json::from_slice(data)?;
         check(chunk.error)?;
-        if let Some(Progress { cache }) = chunk.prompt_progress {
+        if let Some(Progress { total, cache }) = chunk.prompt_progress {
             return Ok(Event {
+                prompt_tokens: Some(total),
                 cached: Some(cache),
                 has_advanced: true,
                 ..Event::default()

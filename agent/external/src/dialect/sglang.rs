@@ -11,8 +11,11 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use super::{Ask, Dialect, Event, Launch, check, flags, without_nulls};
+use super::{Ask, Dialect, Event, Facts, Launch, check, flags, number, without_nulls};
 use crate::http::{Address, Complaint, Server};
+
+/// The tokens that SGLang keeps free after its longest prompt.
+const MARGIN: u32 = 6;
 
 pub struct Sglang;
 
@@ -28,6 +31,7 @@ struct Chunk {
 #[serde(default)]
 struct Meta {
     finish_reason: Value,
+    prompt_tokens: Option<usize>,
     completion_tokens: usize,
     cached_tokens: Option<u32>,
     output_token_logprobs: Vec<Score>,
@@ -41,7 +45,9 @@ impl Dialect for Sglang {
     fn options(&self) -> &'static str {
         "mem-fraction-static dtype quantization kv-cache-dtype page-size chunked-prefill-size max-total-tokens
          attention-backend ep-size cpu-offload-gb speculative-algorithm speculative-num-steps
-         disable-radix-cache disable-custom-all-reduce enable-torch-compile enable-deterministic-inference"
+         disable-radix-cache disable-custom-all-reduce enable-torch-compile enable-deterministic-inference
+         enable-hierarchical-cache hicache-size hicache-write-policy
+         kt-num-gpu-experts kt-method kt-cpuinfer kt-threadpool-count kt-max-deferred-experts-per-token"
     }
 
     fn launch(&self, launch: &Launch<'_>, command: &mut Command) -> anyhow::Result<Server> {
@@ -71,6 +77,11 @@ impl Dialect for Sglang {
             --sampling-defaults openai --incremental-streaming-output --log-level-http warning",
             address.port(), split * engine.nodes()
         ));
+        let mut external = engine.external.iter();
+        if external.any(|external| external.options.contains_key("kt-num-gpu-experts")) {
+            // Without it, the other flags for experts on the CPU have no effect.
+            command.arg("--kt-weight-path").arg(launch.model);
+        }
         if let Some(group) = engine.group() {
             let head = SocketAddr::new(group.head.ip(), group.head.port() + 1);
             flags(
@@ -86,6 +97,33 @@ impl Dialect for Sglang {
             address: Address::Tcp(address),
             key: Some(key),
         })
+    }
+
+    /// Older ones ignore `cache_salt`, and so would share cached prompts between tenants.
+    fn oldest(&self) -> Option<&'static str> {
+        Some("0.5.18")
+    }
+
+    fn about(&self) -> &'static str {
+        "/server_info"
+    }
+
+    fn facts(&self, about: &Value) -> Facts {
+        let count = |name: &str| number(&about[name]).unwrap_or(0);
+        // Releases that state `max_req_len` have already subtracted the room for drafts.
+        let drafts = match about["max_req_len"].is_null() {
+            true => count("speculative_eagle_topk")
+                .saturating_mul(count("speculative_num_steps"))
+                .max(count("speculative_num_draft_tokens")),
+            false => 0,
+        };
+        let longest_prompt = number(&about["max_req_input_len"]);
+        Facts {
+            version: about["version"].as_str().map(str::to_owned),
+            context: longest_prompt
+                .map(|tokens| tokens.saturating_add(MARGIN).saturating_sub(drafts)),
+            needs_seed: about["enable_deterministic_inference"] == true,
+        }
     }
 
     fn request(&self, ask: &Ask<'_>) -> anyhow::Result<(&'static str, Value)> {
@@ -158,6 +196,7 @@ impl Dialect for Sglang {
                 .map(score)
                 .collect(),
             finish,
+            prompt_tokens: meta.prompt_tokens,
             cached: meta.cached_tokens,
             ..Event::default()
         })

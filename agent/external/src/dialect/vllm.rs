@@ -7,13 +7,14 @@ use izar_common::chat::{Finish, Grammar, Logprobs, Token};
 use izar_common::wire::agent::EngineOptions;
 use izar_text::Text;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use super::{Ask, Dialect, Event, Launch, check, flags, without_nulls};
+use super::{Ask, Dialect, Event, Facts, IMAGE_FLAG, Launch, check, flags, number, without_nulls};
 use crate::http::{Address, Server};
 
-/// The only route that takes images beside token ids. It needs `--enable-scale-out`.
+/// The only route that takes images beside token ids. It needs [`IMAGE_FLAG`].
 const WITH_IMAGES: &str = "/inference/v1/generate";
 
 pub struct Vllm;
@@ -29,6 +30,7 @@ struct Chunk {
 
 #[derive(Deserialize)]
 struct Choice {
+    prompt_token_ids: Option<Vec<IgnoredAny>>,
     token_ids: Option<Vec<Token>>,
     logprobs: Option<Scores>,
     finish_reason: Option<String>,
@@ -54,7 +56,7 @@ struct Score {
 impl Dialect for Vllm {
     fn options(&self) -> &'static str {
         "gpu-memory-utilization dtype quantization kv-cache-dtype kv-cache-memory-bytes block-size
-         max-num-batched-tokens cpu-offload-gb attention-backend spec-method spec-tokens enforce-eager
+         max-num-batched-tokens cpu-offload-gb kv-offloading-size attention-backend spec-method spec-tokens enforce-eager
          no-enable-prefix-caching enable-expert-parallel disable-custom-all-reduce language-model-only"
     }
 
@@ -75,11 +77,11 @@ impl Dialect for Vllm {
             &format!(
                 r#"--served-model-name model --max-model-len {context} --max-num-seqs {max_batch}
             --tensor-parallel-size {split} --scheduling-policy priority --generation-config vllm
-            --structured-outputs-config {{"backend":"guidance"}}
+            --structured-outputs-config {{"backend":"guidance","enable_in_reasoning":true}}
             --enable-prompt-tokens-details --disable-uvicorn-access-log"#
             ),
         );
-        command.args(launch.reads_images.then_some("--enable-scale-out"));
+        command.args(launch.needs_image_flag.then_some(IMAGE_FLAG));
         if let Some(group) = engine.group() {
             flags(
                 command,
@@ -98,6 +100,22 @@ impl Dialect for Vllm {
             address: Address::Unix(socket),
             key: None,
         })
+    }
+
+    /// The newest package for Ascend cards needs this one.
+    fn oldest(&self) -> Option<&'static str> {
+        Some("0.23.0")
+    }
+
+    fn about(&self) -> &'static str {
+        "/version"
+    }
+
+    fn facts(&self, about: &Value) -> Facts {
+        Facts {
+            version: about["version"].as_str().map(str::to_owned),
+            ..Facts::default()
+        }
     }
 
     fn request(&self, ask: &Ask<'_>) -> anyhow::Result<(&'static str, Value)> {
@@ -138,6 +156,10 @@ impl Dialect for Vllm {
         body["model"] = ask.model.into();
         body["stream"] = true.into();
         body["stream_options"] = json!({ "include_usage": true });
+        if path == WITH_IMAGES {
+            // Otherwise the prompt's length would be known only after the last token.
+            body["stream_options"]["continuous_usage_stats"] = true.into();
+        }
         body["priority"] = ask.priority().into();
         body["cache_salt"] = ask.salt().into();
         Ok((path, without_nulls(body)))
@@ -146,10 +168,11 @@ impl Dialect for Vllm {
     fn event(&self, data: &[u8], _: usize, _: &Text) -> anyhow::Result<Event> {
         let mut chunk: Chunk = serde_json::from_slice(data)?;
         check(chunk.error)?;
+        let counted = number(&chunk.usage["prompt_tokens"]).map(|tokens| tokens as usize);
         let Some(choice) = chunk.choices.pop() else {
-            let cached = chunk.usage["prompt_tokens_details"]["cached_tokens"].as_u64();
             return Ok(Event {
-                cached: cached.map(|tokens| tokens as u32),
+                prompt_tokens: counted,
+                cached: number(&chunk.usage["prompt_tokens_details"]["cached_tokens"]),
                 ..Event::default()
             });
         };
@@ -168,6 +191,7 @@ impl Dialect for Vllm {
             tokens: choice
                 .token_ids
                 .context("this vLLM does not know return_token_ids; upgrade it")?,
+            prompt_tokens: counted.or(choice.prompt_token_ids.map(|ids| ids.len())),
             logprobs: logprobs
                 .chain(scores.content.into_iter().map(Logprobs::from))
                 .collect(),

@@ -9,8 +9,9 @@ mod numbers;
 mod rules;
 
 use izar_common::chat::Grammar;
+use llguidance::JsonCompileOptions;
 
-use super::{lark_of, tokens};
+use super::{json_schema, lark_of, tokens};
 use rules::Rules;
 
 /// Writes a grammar in GBNF, for llama-server.
@@ -27,6 +28,24 @@ pub fn lark(grammar: &Grammar) -> Result<String, String> {
     // vLLM has llguidance 1.7, which refuses this option even at its default.
     let lark = lark.replace(r#","json_allow_general_unicode_escapes":false"#, "");
     Ok(tokens::bind_listed(&lark))
+}
+
+/// The grammar for checking an answer of an engine that has compiled the schema in its own way. It allows JSON's
+/// white space and escapes, which Izar's own engine limits.
+pub fn lenient(grammar: &Grammar) -> Grammar {
+    let (Grammar::JsonObject | Grammar::JsonSchema(_), Ok(mut schema)) =
+        (grammar, json_schema(grammar))
+    else {
+        return grammar.clone();
+    };
+    let options = JsonCompileOptions {
+        json_allow_general_unicode_escapes: true,
+        ..Default::default()
+    };
+    options.apply_to(&mut schema);
+    Grammar::Lark(format!(
+        "start: SPACE? value SPACE?\nvalue: %json {schema}\nSPACE: /[ \\n\\r\\t]+/"
+    ))
 }
 
 #[cfg(test)]

@@ -10,6 +10,48 @@ use crate::reply::{Format, Thinking};
 
 /// Any text.
 pub const TEXT: &str = "TEXT: /(?s:.*)/\n";
+/// How the rule `start` can begin.
+const BEGUN: &str = "thought ";
+const PERHAPS: &str = "(thought_begin thought)? ";
+const PERHAPS_NONE: &str = "(thought_begin thought | thought_none)? ";
+
+/// One of our grammars in two parts, for an engine that cannot apply it as a whole.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Parts {
+    /// The prompt has opened the thinking already.
+    pub is_begun: bool,
+    /// The most tokens of thinking.
+    pub budget: Option<u32>,
+    /// What follows the thinking; `None` for any text.
+    pub answer: Option<Grammar>,
+}
+
+impl Parts {
+    /// Undoes what [`rules`] adds. `None` for a grammar without thinking.
+    pub fn of(grammar: &Grammar) -> Option<Self> {
+        let Grammar::Lark(lark) = grammar else {
+            return None;
+        };
+        let (start, rules) = lark.strip_prefix("start: ")?.split_once('\n')?;
+        let (before, rest) = rules.split_once("thought: thought_end ")?;
+        let (after, rest) = rest.split_once('\n')?;
+        let (opening, start) = [BEGUN, PERHAPS, PERHAPS_NONE]
+            .into_iter()
+            .find_map(|opening| Some((opening, start.strip_prefix(opening)?)))?;
+        let (own, rest) = rest.split_once(TEXT)?;
+        let budget = match own.split_once("thought_cut[max_tokens=") {
+            Some((_, number)) => Some(number.split_once(']')?.0.parse().ok()?),
+            None if own.contains("[lazy]: TEXT ") => None,
+            None => Some(0),
+        };
+        let answer = format!("start: {after} {start}\n{before}{TEXT}{rest}");
+        Some(Self {
+            is_begun: opening == BEGUN,
+            budget,
+            answer: (start != "TEXT").then_some(Grammar::Lark(answer)),
+        })
+    }
+}
 
 /// What the rule `start` begins with, and the rules that this needs besides [`TEXT`]. `budget` is the
 /// most tokens of thinking.
@@ -30,12 +72,12 @@ pub fn rules(style: &Style<'_>, budget: Option<u32>) -> (&'static str, String) {
     };
     match style.thinking {
         Thinking::Never => ("", String::new()),
-        Thinking::Begun => ("thought ", rules),
+        Thinking::Begun => (BEGUN, rules),
         Thinking::Perhaps if style.format == Format::MiniMaxM3 => (
-            "(thought_begin thought | thought_none)? ",
+            PERHAPS_NONE,
             format!("{rules}{begin}thought_none: \"{close}\"\n"),
         ),
-        Thinking::Perhaps => ("(thought_begin thought)? ", rules + &begin),
+        Thinking::Perhaps => (PERHAPS, rules + &begin),
     }
 }
 
@@ -123,6 +165,27 @@ mod tests {
             let begun = first(&spelled(Thinking::Begun), None, grammar).unwrap();
             assert!(!allows(&begun, good), "the thinking has not ended");
         }
+    }
+
+    #[test]
+    fn a_grammar_comes_apart_into_its_budget_and_its_answer() {
+        let choice = Grammar::Choice(vec!["yes".into()]);
+        for thinking in [Thinking::Begun, Thinking::Perhaps] {
+            for budget in [None, Some(0), Some(20)] {
+                let whole = first(&spelled(thinking), budget, choice.clone()).unwrap();
+                let parts = Parts::of(&whole).unwrap();
+                assert_eq!(parts.is_begun, thinking == Thinking::Begun);
+                assert_eq!(parts.budget, budget);
+                let answer = parts.answer.unwrap();
+                assert!(allows(&answer, "\n\nyes") && allows(&answer, "yes"));
+                assert!(!allows(&answer, "no") && !allows(&answer, "Hm</think>yes"));
+                assert!(super::super::export::gbnf(&answer).is_ok());
+            }
+            let free = Parts::of(&within(&spelled(thinking), 5)).unwrap();
+            assert_eq!((free.budget, free.answer), (Some(5), None));
+        }
+        assert_eq!(Parts::of(&within(&spelled(Thinking::Never), 5)), None);
+        assert_eq!(Parts::of(&choice), None);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use axum::Json;
 use axum::extract::State as Extract;
-use izar_cluster::import::pulls;
+use izar_cluster::import::{Peers, pulls};
 use izar_common::blob::{Progress, Store};
 use izar_common::id::{Hash, NodeId};
 use izar_common::tasks;
@@ -80,6 +80,7 @@ struct Source {
 /// This controller's store as the destination of a download.
 struct Arrival {
     store: Store,
+    peers: Peers,
     encrypt: bool,
     cancel: CancellationToken,
     pull: Option<Hash>,
@@ -205,6 +206,7 @@ async fn pull(
 ) -> Result<(), Error> {
     let mut arrival = Arrival {
         store: control.parts.store.clone(),
+        peers: control.peers(),
         encrypt: order.encrypt,
         cancel: download.cancel.clone(),
         pull: None,
@@ -277,9 +279,17 @@ impl Source {
 impl Destination for Arrival {
     fn begin(&mut self, files: &[File]) -> anyhow::Result<Vec<u64>> {
         ensure!(!self.cancel.is_cancelled(), "it was cancelled");
-        let begun = pulls::begin(&self.store, files, self.encrypt)?;
+        let begun = pulls::begin(&self.store, &self.peers, files, self.encrypt)?;
         self.pull = Some(begun.id);
         Ok(begun.received)
+    }
+
+    fn is_cancelled(&self) -> bool {
+        self.cancel.is_cancelled()
+    }
+
+    fn note_pause(&self, why: &str, pause: std::time::Duration) {
+        log::warn!(why, pause_s = pause.as_secs(); "a download pauses and will continue");
     }
 
     fn append(&self, file: &File, offset: u64, piece: Vec<u8>) -> anyhow::Result<()> {

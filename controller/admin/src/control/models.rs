@@ -1,6 +1,5 @@
 //! Imports and removes models, and finds the model that an operator names.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -109,6 +108,7 @@ pub(super) async fn register(
     };
     let progress = control.imported.clone();
     progress.send_replace(Progress::default());
+    let peers = control.peers();
     let (name, store) = (order.name, control.parts.store.clone());
     // Until the model is registered, the store would treat its files as unused and delete them.
     let _hold = store.hold().await;
@@ -120,6 +120,7 @@ pub(super) async fn register(
                 &path,
                 &name,
                 &import::Given {
+                    peers,
                     progress,
                     key,
                     ..given
@@ -171,23 +172,9 @@ pub(super) async fn register(
 
 /// Fails if another controller has no room for those of a model's files that are new to the site.
 fn check_room(control: &Control, manifest: &Manifest) -> Result<(), Error> {
-    if control.parts.store.moves_files() {
-        return Ok(());
-    }
-    let config = control.parts.raft.config().borrow().clone();
-    let known = config
-        .models
-        .values()
-        .flat_map(|model| &model.manifest.files);
-    let known: BTreeSet<Hash> = known.map(|file| file.hash).collect();
-    let new = manifest
-        .files
-        .iter()
-        .filter(|file| !known.contains(&file.hash));
-    Ok(control
-        .parts
-        .raft
-        .check_model_room(new.map(|file| file.bytes).sum())?)
+    let files = manifest.files.iter().map(|file| (file.hash, file.bytes));
+    let checked = control.peers().check(files);
+    checked.map_err(|refusal| Error::Conflict(refusal.to_string()))
 }
 
 /// `GET /v1/import`: the progress of the latest import on this controller.

@@ -28,6 +28,7 @@ pub(super) async fn show(Extract(control): Shared) -> Json<ObjectStore> {
             active,
             read_only,
             problem,
+            versioned: objects.has_versions(),
             folders: state
                 .spaces()
                 .iter()

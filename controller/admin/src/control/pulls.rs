@@ -44,7 +44,8 @@ pub async fn begin(Extract(control): Shared, body: JsonBody<Begin>) -> Result<Js
     check_name(&order.name)?;
     let store = control.parts.store.clone();
     set_damaged_aside(&store, &order.files).await?;
-    on_disk(move || pulls::begin(&store, &order.files, order.encrypt)).await
+    let peers = control.peers();
+    on_disk(move || pulls::begin(&store, &peers, &order.files, order.encrypt)).await
 }
 
 /// Checks the files that are here already, so that a damaged one is downloaded instead of reused.

@@ -13,7 +13,7 @@ use izar_state::access::policy::Policy;
 use super::error::Error;
 use super::roles::{self, Role};
 use super::{
-    Control, Shared, acts, agents, alerts, audit, backup, cache, clock, controllers, deploy,
+    Control, Shared, acts, agents, alerts, audit, backup, cache, clock, controllers, deploy, disks,
     download, drain, explain, filters, gpus, history, keys, knowledge, leaks, level, listings,
     logs, models, objects, options, overview, pulls, reader, redeploy, removals, revocations,
     separation, sites, sizing, storage, tenants, usage,
@@ -127,6 +127,7 @@ fn system() -> Vec<Route> {
         post("/v1/download/plan", download::plan, "Calculates where a hub's model would fit"),
         post("/v1/models", models::import, "Imports a model"),
         delete("/v1/models/{name}", models::remove_model, "Removes an unused revision"),
+        post("/v1/prune", disks::prune, "Deletes the model files that nothing uses"),
         post("/v1/deployments", deploy::deploy, "Creates or changes a deployment"),
         delete("/v1/deployments/{name}", deploy::undeploy, "Removes a deployment"),
         put("/v1/deployments/{name}/replicas", redeploy::scale, "Changes the number of replicas"),

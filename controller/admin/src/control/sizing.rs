@@ -11,6 +11,7 @@ use izar_common::engines::EngineKind;
 use izar_common::wire::agent::{Device, EngineOptions, Quant};
 use izar_common::wire::level;
 use izar_scheduler::cards;
+use izar_scheduler::disks::{Disk, Need};
 use izar_scheduler::fleet::{AgentView, Fleet, Unsized};
 use izar_scheduler::planner::{self, Beside};
 use izar_scheduler::sizing::hardware::Hardware;
@@ -55,12 +56,14 @@ struct Fitting<'a> {
 #[schemars(inline)]
 pub struct Servers {
     servers: Vec<Hardware>,
+    disks: Vec<Disk>,
 }
 
 /// `GET /v1/hardware`.
 pub async fn hardware(Extract(control): Shared) -> Json<Servers> {
     Json(Servers {
         servers: Hardware::of(&control.parts.agents.fleet()),
+        disks: control.disks(&[]).await,
     })
 }
 
@@ -103,9 +106,13 @@ pub async fn plan(
         max_batch,
         level: Some(control.parts.raft.state().read(State::usable_level)),
     };
-    Report::new(&footprint, hardware, given)
-        .map(Json)
-        .map_err(Error::Invalid)
+    let mut report = Report::new(&footprint, hardware, given).map_err(Error::Invalid)?;
+    let files = &model.manifest.files;
+    // The small files are left out, as in a plan before the import.
+    let weights = files.iter().filter(|file| !file.name.ends_with(".json"));
+    let file_bytes = weights.map(|file| file.bytes).sum();
+    report.disks = Some(Need::new(file_bytes, control.disks(files).await));
+    Ok(Json(report))
 }
 
 impl Control {

@@ -154,6 +154,9 @@ async fn read_reports(
             Up::Troubles(troubles) => inner
                 .roster
                 .update(agent, connection, |view| view.troubles = troubles.0),
+            Up::ModelDisk(disk) => inner.roster.update(agent, connection, |view| {
+                view.model_disk = Some(Arc::new(disk.0))
+            }),
             Up::Used(used) => inner.roster.update(agent, connection, |view| {
                 view.note_use(&used.workers, wall_ms())
             }),
@@ -247,6 +250,7 @@ async fn write_orders(
         tokio::time::sleep(FRESH_RETRY).await;
     }
     let mut config = inner.raft.config();
+    let mut prune = inner.prune.subscribe();
     let mut sent = None;
     loop {
         let now = config.borrow_and_update().clone();
@@ -277,9 +281,15 @@ async fn write_orders(
             sent = Some(content);
             tx.send(&Down::Assignment(wanted)).await?;
         }
-        if config.changed().await.is_err() {
-            // Raft has stopped; the session ends with the controller.
-            std::future::pending::<()>().await;
+        tokio::select! {
+            changed = config.changed() => if changed.is_err() {
+                // Raft has stopped; the session ends with the controller.
+                std::future::pending::<()>().await;
+            },
+            Ok(()) = prune.changed(), if level >= wire::level::THIRD => {
+                let order = izar_scheduler::disks::prune(&config.borrow(), agent);
+                tx.send(&Down::Prune(wire::Tagged(order))).await?;
+            }
         }
     }
 }

@@ -44,18 +44,10 @@ pub fn import_folder(
     })?;
     super::prove(folder, &bundle, &shape)?;
 
-    let unreadable = |source| Error::Read {
-        path: folder.to_owned(),
-        source,
-    };
-    let mut names = BTreeSet::new();
-    for entry in std::fs::read_dir(folder).map_err(unreadable)? {
-        names.extend(entry.map_err(unreadable)?.file_name().into_string());
-    }
     let is_shard = |name: &String| name.ends_with(".safetensors");
     // A server that is already running has its own.
-    let has_weights = names.iter().any(is_shard);
-    names.retain(|name| izar_hub::is_for_engines(name) && folder.join(name).is_file());
+    let has_weights = file_names(folder)?.iter().any(is_shard);
+    let mut names = companions(folder)?;
     if has_weights {
         names.extend(super::weights(folder)?);
     }
@@ -79,6 +71,25 @@ pub fn import_folder(
         shape,
         store,
     )
+}
+
+/// The names of the small files that an engine may read beside the weights.
+pub fn companions(folder: &Path) -> Result<BTreeSet<String>, Error> {
+    let mut names = file_names(folder)?;
+    names.retain(|name| izar_hub::is_for_engines(name) && folder.join(name).is_file());
+    Ok(names)
+}
+
+fn file_names(folder: &Path) -> Result<BTreeSet<String>, Error> {
+    let unreadable = |source| Error::Read {
+        path: folder.to_owned(),
+        source,
+    };
+    let mut names = BTreeSet::new();
+    for entry in std::fs::read_dir(folder).map_err(unreadable)? {
+        names.extend(entry.map_err(unreadable)?.file_name().into_string());
+    }
+    Ok(names)
 }
 
 pub fn gguf_shape(file: &gguf::File, engine: &str) -> Result<Shape, gguf::Error> {

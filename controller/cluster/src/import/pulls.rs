@@ -17,11 +17,13 @@ use izar_common::blob::{self, Progress, Staged, Store};
 use izar_common::id::Hash;
 use izar_hub::{FILE_LIMIT, File, FilePath, sums};
 
+use super::Peers;
+
 /// A pull that has received nothing for this long is removed when another begins.
 const ABANDONED_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Begins or resumes a pull, if the disk has room for it. Encrypting needs room for a copy.
-pub fn begin(store: &Store, files: &[File], encrypt: bool) -> anyhow::Result<Begun> {
+/// Begins or resumes a pull, if every controller has room for it. Encrypting needs room for a copy.
+pub fn begin(store: &Store, peers: &Peers, files: &[File], encrypt: bool) -> anyhow::Result<Begun> {
     ensure!(
         files.len() <= FILE_LIMIT,
         "files: the limit is {FILE_LIMIT}"
@@ -31,6 +33,10 @@ pub fn begin(store: &Store, files: &[File], encrypt: bool) -> anyhow::Result<Beg
         "files: the name {} is reserved",
         sums::NAME
     );
+    match encrypt {
+        true => peers.admit(sums::total_bytes(files))?,
+        false => peers.check(files.iter().map(|file| (file.sha256, file.bytes)))?,
+    }
     let list = sums::text(files);
     let id = blob::hash(list.as_bytes());
     let dir = folder(store, id);

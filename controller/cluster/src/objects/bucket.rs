@@ -4,6 +4,7 @@
 //! write where the others cannot read, and take an empty listing for a finished erasure.
 
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,6 +30,8 @@ pub struct Bucket {
     pub(super) settings: Settings,
     /// Notified whenever a request fails.
     pub(super) failed: Notify,
+    /// Whether the store gave the last object a version.
+    pub(super) has_versions: AtomicBool,
     client: Client,
     running: Semaphore,
 }
@@ -40,13 +43,27 @@ impl Bucket {
             client: super::client(&settings)?,
             settings,
             failed: Notify::new(),
+            has_versions: AtomicBool::new(false),
             running: Semaphore::new(REQUESTS),
         })
     }
 
     pub(super) async fn put(&self, name: &str, content: Bytes) -> Result<(), Error> {
         self.check_may_write()?;
-        self.limited(Box::pin(self.client.put(name, content))).await
+        let has_versions = self
+            .limited(Box::pin(self.client.put(name, content)))
+            .await?;
+        if has_versions && !self.has_versions.load(Relaxed) {
+            log::warn!(url = self.settings.url; "the object store keeps old versions, so erased data remains there");
+        }
+        self.has_versions.store(has_versions, Relaxed);
+        Ok(())
+    }
+
+    /// See [`Client::get_whole`].
+    pub(super) async fn get_whole(&self, name: &str, limit: usize) -> Result<Option<Bytes>, Error> {
+        self.limited(Box::pin(self.client.get_whole(name, limit as u64)))
+            .await
     }
 
     /// See [`Client::get`].
@@ -119,6 +136,15 @@ impl Bucket {
             self.shown(name)
         );
         Error::new("an object is missing or damaged", detail)
+    }
+
+    /// The error for a store that accepts an object, but then misbehaves.
+    pub(super) fn fault(&self, reason: &str, name: &str) -> Error {
+        let detail = format!(
+            "{reason} ({}); check the access key's permissions, and any proxy before the store",
+            self.shown(name)
+        );
+        Error::new(reason, detail)
     }
 
     fn shown(&self, name: &str) -> String {

@@ -144,11 +144,13 @@ impl Objects {
         pointer: &Pointer,
     ) -> Result<Option<Vec<u8>>, Error> {
         self.health.check(Activity::Reading)?;
-        let range = 0..(PART_BYTES + OVERHEAD_LIMIT) as u64;
+        let name = pointer.name(item, index);
         let sealed = self
             .bucket()?
-            .get(&pointer.name(item, index), range)
-            .await?;
+            .get_whole(&name, PART_BYTES + OVERHEAD_LIMIT)
+            .await;
+        let sealed = sealed
+            .inspect_err(|error| log::warn!(error:%; "cannot read a file from the object store"))?;
         let cipher = DataKey(pointer.key.0).cipher();
         Ok(sealed.and_then(|sealed| cipher.open(&TextId::part(item.id, index).0, &sealed).ok()))
     }

@@ -4,9 +4,11 @@
 //! need, until their time is up. A full store still serves reads.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use bytes::Bytes;
 use izar_state::items::PART_BYTES;
 use izar_state::items::objects::Queue;
 use tokio::time::{sleep, timeout};
@@ -75,6 +77,12 @@ impl Objects {
         error.map(|error| error.detail)
     }
 
+    /// Whether the bucket keeps old versions, which no erasure reaches.
+    pub fn has_versions(&self) -> bool {
+        let bucket = self.bucket();
+        bucket.is_ok_and(|bucket| bucket.has_versions.load(Relaxed))
+    }
+
     /// Fails if the store is known to take no objects now.
     pub fn check_writable(&self) -> Result<(), Error> {
         self.health.check(Activity::Reading)?;
@@ -90,6 +98,14 @@ impl Objects {
             help,
             Kind::Gauge,
             move || state.read(|state| state.count_object_tasks(Queue::FileDeletions)) as f64,
+        );
+        let help = "1 if the object store keeps old versions, so that erased data remains there.";
+        let objects = self.clone();
+        metrics.number(
+            "izar_object_store_versioned",
+            help,
+            Kind::Gauge,
+            move || f64::from(u8::from(objects.has_versions())),
         );
         let help = "1 if this controller cannot use its site's object store.";
         metrics.number("izar_object_store_failing", help, Kind::Gauge, move || {
@@ -119,14 +135,29 @@ impl Objects {
         }
     }
 
-    /// Writes, lists and deletes an object that is as large as a part.
+    /// Writes, reads, lists and deletes an object that is as large as a part.
     async fn probe(&self, bucket: &Bucket) -> Result<(), Error> {
         let space = self.own_space().await?;
         bucket.check_marker(space).await?;
         let folder = format!("{space}/probes/{}", self.raft.origin().node);
-        bucket
-            .put(&format!("{folder}/probe"), vec![0; PART_BYTES].into())
-            .await?;
+        let name = format!("{folder}/probe");
+        // Random, so that no cache on the way can answer with an earlier one.
+        let content = Bytes::from(rand::random::<[u8; 16]>().repeat(PART_BYTES / 16));
+        bucket.put(&name, content.clone()).await?;
+
+        // Files are read whole, and models in ranges.
+        let whole = bucket.get_whole(&name, PART_BYTES).await?;
+        let range = bucket.get(&name, 1..17).await?;
+        if whole.as_ref() != Some(&content) || range != Some(content.slice(1..17)) {
+            return Err(bucket
+                .fault("it does not return what was written", &name)
+                .into());
+        }
+        if bucket.is_empty(&folder).await? {
+            return Err(bucket
+                .fault("it does not list what was written", &name)
+                .into());
+        }
         Ok(bucket.clear(&folder).await?)
     }
 }

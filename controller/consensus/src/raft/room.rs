@@ -120,11 +120,12 @@ impl Raft {
         }
     }
 
-    /// Fails if another voter cannot fetch `bytes` of model files, which this one has already.
-    pub fn check_model_room(&self, bytes: u64) -> Result<(), NoRoom> {
+    /// How many more bytes of model files each other voter can take, if it can be reached.
+    pub fn model_room(&self) -> Vec<(NodeId, u64)> {
         let (_, mut spares) = self.spares(|disk| *disk == Disk::Models);
-        spares.retain(|(node, _)| *node != self.origin.node && bytes > 0);
-        check(&spares, |_| bytes)
+        spares.retain(|(node, _)| *node != self.origin.node);
+        let bytes = |(node, spare): (NodeId, Spare)| (node, spare.bytes);
+        spares.into_iter().map(bytes).collect()
     }
 
     /// The disks for whose sake data is refused now.

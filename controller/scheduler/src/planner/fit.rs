@@ -10,14 +10,13 @@ use izar_common::engines::EngineKind;
 use izar_common::id::{DeploymentId, Hash, NodeId};
 use izar_common::wire::agent::{Device, EngineOptions, Quant};
 use izar_common::wire::external::Group;
-use izar_common::wire::external::Kind;
 use izar_common::wire::level;
 use izar_state::{Deployment, Placement, Standing};
 
 use super::{Draft, WORKERS_PER_AGENT, is_twin};
 use crate::cards::{self, Card, DRIVER_BYTES, Lack};
 use crate::fleet::AgentView;
-use crate::{gpus, sizing};
+use crate::{disks, gpus, offload, sizing};
 
 /// What one agent runs of a worker.
 pub type Part<'a> = Cow<'a, Placement>;
@@ -64,6 +63,12 @@ pub enum Misfit {
     Gpus { free: u32, needed: u32 },
     #[error("has {} MiB of free memory of {} MiB needed", free >> 20, needed >> 20)]
     Memory { free: u64, needed: u64 },
+    #[error(
+        "has room for {} MiB of model files of {} MiB needed (see izar models prune)",
+        spare >> 20,
+        needed.div_ceil(1 << 20)
+    )]
+    Disk { spare: u64, needed: u64 },
     #[error("has {} MiB free on {device} of {} MiB needed", free >> 20, needed >> 20)]
     CardMemory {
         device: Device,
@@ -118,6 +123,7 @@ impl Draft<'_> {
         if needed > free {
             return Err(Misfit::Memory { free, needed });
         }
+        self.check_disk(agent, placed, deployment)?;
 
         let needed = match engine.device {
             Device::AnyCuda => self.card_bytes(revision, engine),
@@ -139,6 +145,30 @@ impl Draft<'_> {
                 needed,
             }),
             _ => Ok(best),
+        }
+    }
+
+    /// Fails if the agent cannot store the model's files, beside those that its other workers are still fetching.
+    fn check_disk(
+        &self,
+        agent: &NodeId,
+        placed: &[Part<'_>],
+        deployment: &Deployment,
+    ) -> Result<(), Misfit> {
+        let view = self.fleet.agents.get(agent);
+        let Some(disk) = view.and_then(|view| view.model_disk.as_deref()) else {
+            return Ok(());
+        };
+        let own = || disks::files(self.config, deployment.revision, &deployment.engine);
+        let Some(spare) = disk.spare_bytes.filter(|_| disk.missing_bytes(own()) > 0) else {
+            return Ok(());
+        };
+        let others = placed
+            .iter()
+            .flat_map(|place| disks::files(self.config, place.revision, &place.engine));
+        match disk.missing_bytes(own().chain(others)) {
+            needed if needed > spare => Err(Misfit::Disk { spare, needed }),
+            _ => Ok(()),
         }
     }
 
@@ -373,13 +403,8 @@ impl Draft<'_> {
     /// The least memory that a worker needs on each of its cards, as far as it is known.
     fn card_bytes(&self, revision: &Hash, engine: &EngineOptions) -> u64 {
         if let Some(external) = &engine.external {
-            // With these, the weights need not fit as they are in the files.
-            let is_elastic = external.kind == Kind::LlamaCpp
-                || ["cpu-offload-gb", "quantization"]
-                    .iter()
-                    .any(|name| external.options.contains_key(*name));
             let cards = u64::from(engine.split * external.nodes);
-            return if is_elastic {
+            return if offload::is_elastic(external) {
                 0
             } else {
                 self.file_bytes(revision) / cards
@@ -428,7 +453,8 @@ impl Draft<'_> {
             let is_encrypted = model.is_some_and(|model| model.manifest.encryption.is_some());
             let weights =
                 u64::from(engine.device == Device::Cpu) * bytes / u64::from(external.nodes);
-            return weights + u64::from(is_encrypted) * bytes;
+            let offloaded = offload::host_bytes(external, engine.split, bytes);
+            return offloaded.saturating_add(weights + u64::from(is_encrypted) * bytes);
         }
         if stated > 0 || engine.device != Device::Cpu {
             return stated;

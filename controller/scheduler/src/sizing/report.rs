@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::hardware::Hardware;
 use super::{LEAST_CONTEXT, MAX_SPLIT, Open, advice, choose, fit, precisions};
+use crate::disks::Need;
 
 /// What a model can do on some kinds of servers, if it has them to itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -20,6 +21,9 @@ pub struct Report {
     pub request_tokens: u64,
     pub max_batch: u32,
     pub servers: Vec<Server>,
+    /// Missing if the size of its files is not known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disks: Option<Need>,
 }
 
 /// The layouts on one kind of server.
@@ -100,6 +104,7 @@ impl Report {
             request_tokens,
             max_batch: engine.max_batch,
             servers: hardware.into_iter().map(plan).collect(),
+            disks: None,
         })
     }
 }

@@ -95,7 +95,10 @@ impl<'a> Reader<'a> {
             }
             self.rules.until(&marker, true)?
         } else if name.starts_with("thought_") && self.rest.starts_with('[') {
-            return Err("llama.cpp cannot enforce a thinking budget".to_owned());
+            return Err(
+                "a thinking budget needs a model with a token for the end of its thinking"
+                    .to_owned(),
+            );
         } else {
             self.expect(":")?;
             self.options(depth)?

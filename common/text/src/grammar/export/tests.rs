@@ -210,3 +210,14 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn another_engine_may_write_json_with_any_white_space_and_escapes() {
+    let schema =
+        r#"{"properties": {"a": {"type": "string"}}, "required": ["a"], "type": "object"}"#;
+    let grammar = super::lenient(&Grammar::JsonSchema(schema.into()));
+    let allows = |text: &str| crate::grammar::tests::allows(&grammar, text);
+    assert!(allows(&format!(" {{\"a\":{}\"x\"}}\n", " ".repeat(99))));
+    assert!(allows(r#"{"a": "\u533b a\/b"}"#));
+    assert!(!allows(r#"{"a": 1}"#) && !allows("It is 42."));
+}

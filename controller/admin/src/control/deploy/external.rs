@@ -189,6 +189,13 @@ fn check_order(order: &Deploy, external: &External) -> Result<(), Error> {
             ),
         )?;
     }
+    for size in ["cpu-offload-gb", "kv-offloading-size", "hicache-size"] {
+        let is_size = |value: &String| value.parse().is_ok_and(|gb: f64| (0.0..1e6).contains(&gb));
+        refuse(
+            !external.options.get(size).is_none_or(is_size),
+            &format!("engine_options: {size} must be a number of gigabytes, such as 64"),
+        )?;
+    }
     refuse(
         external.nodes > 1 && external.kind == Kind::LlamaCpp,
         "nodes: only vLLM and SGLang span servers",
@@ -219,6 +226,13 @@ fn check_model(manifest: &Manifest, external: &External) -> Result<(), Error> {
     refuse(
         !has_weights,
         "engine: the model was imported without safetensors or GGUF weights, which suits only an engine with a url; import its weights too",
+    )?;
+    let has_settings = |file: &manifest::File| file.name == "tokenizer_config.json";
+    refuse(
+        manifest.imported_for().is_none()
+            && manifest.architecture.ends_with(manifest::VISION_SUFFIX)
+            && !manifest.files.iter().any(has_settings),
+        "engine: the model was imported without the settings of its image processor; import it again",
     )?;
     match external.kind {
         Kind::LlamaCpp => refuse(
