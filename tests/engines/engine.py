@@ -189,7 +189,7 @@ class Engine(ABC):
     @cached_property
     def words(self) -> dict[str, int]:
         tokenizer = json.loads((self.folder / "tokenizer.json").read_bytes())
-        words = {word.replace("\u2581", " ").replace("\u0120", " "): n for word, n in tokenizer["model"]["vocab"].items()}
+        words = {re.sub("[\u2581\u0120]", " ", word): token for word, token in tokenizer["model"]["vocab"].items()}
         return words | {token["content"]: token["id"] for token in tokenizer["added_tokens"]}
 
     def prompt_length(self, prompt: list[int], images: list[str]) -> int:

@@ -16,7 +16,9 @@ MOCK = [sys.executable, "-B", str(ROOT / "tests/engines/mock.py")]
 class Agent:
     """One more agent for the `izar dev` in `cluster`, with simulated GPUs."""
 
-    def __init__(self, cluster: Path, name: str, engines: str, gpus: int = 0, env: dict[str, str] | None = None) -> None:
+    def __init__(
+        self, cluster: Path, name: str, engines: str, gpus: int = 0, env: dict[str, str] | None = None
+    ) -> None:
         self.env = env or {}
         self.folder = cluster / name
         self.folder.mkdir()

@@ -7,12 +7,16 @@ from cluster import until
 from stores import BUCKET, WithStore
 
 
+def reading_the_probe(fault):
+    return lambda method, path: fault if method == "GET" and path.endswith("/probe") else None
+
+
 class Checks(WithStore):
     OPTIONS = ""
 
     def test_a_store_that_cannot_be_read_back_fails_its_probe(self):
         for fault, cause in (("denied", "too few permissions"), ("garbled", "does not return what was written")):
-            with self.failing(lambda method, path, fault=fault: fault if (method, path[-6:]) == ("GET", "/probe") else None):
+            with self.failing(reading_the_probe(fault)):
                 self.kill(0)
                 until(lambda cause=cause: cause in (self.izar("objects")["problem"] or ""))
 
