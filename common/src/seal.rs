@@ -49,8 +49,9 @@ pub enum Error {
     Permissions { path: PathBuf, mode: u32 },
     /// The service manager did not provide it.
     #[error(
-        "the credential {name} is missing: make it with `systemd-creds encrypt --name={name}` where the unit looks for \
-         it (LoadCredentialEncrypted= in `systemctl cat`) and start the unit again, or name a file in the configuration"
+        "the credential {name} is missing: make it with `systemd-creds encrypt --tpm2-pcrs=16 --name={name}` where \
+         the unit looks for it (LoadCredentialEncrypted= in `systemctl cat`) and start the unit again, or name a \
+         file in the configuration"
     )]
     Credential { name: String },
     #[error("the key file {path} is not 64 hexadecimal digits", path = path.display())]

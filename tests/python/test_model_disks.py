@@ -82,6 +82,14 @@ class Disks(Engines):
             file.write(bytes(20 * MIB))
         self.izar(f"models import {self.folder}/first --name again --engine vllm", at=2)
 
+    def test_room_that_an_earlier_import_will_take_is_not_given_twice(self):
+        until(lambda: (self.spare("c3") or 999 * MIB) < 70 * MIB)
+        mib = self.spare("c3") * 2 // 3 // MIB
+        one, other = self.model("one", mib), self.model("other", mib)
+        self.izar(f"models import {one} --name one --engine vllm")
+        self.addCleanup(self.izar, "models remove one")
+        self.assertIn("on controller c3 has room for", self.fails(f"models import {other} --name other --engine vllm"))
+
     def pruned(self, agent):
         [entry] = [one for one in self.izar("models prune")["agents"] if one["agent"] == agent]
         self.assertIsNone(entry["problem"])

@@ -1,9 +1,10 @@
 """Stores differ from each other, and Izar finds out how before a client does."""
 
+import hashlib
 import os
 from unittest import mock
 
-from cluster import until
+from cluster import ROOT, until
 from stores import BUCKET, WithStore
 
 
@@ -19,6 +20,17 @@ class Checks(WithStore):
             with self.failing(reading_the_probe(fault)):
                 self.kill(0)
                 until(lambda cause=cause: cause in (self.izar("objects")["problem"] or ""))
+
+    def test_importing_again_mends_a_damaged_object(self):
+        command = f"models import {ROOT}/tests/golden/llama --name tiny"
+        self.izar(command)
+        blobs = self.folder / "cluster/c1/data/blobs"
+        weights = (ROOT / "tests/golden/llama/model.safetensors").read_bytes()
+        digest = hashlib.sha256(weights).hexdigest()
+        [name] = until(lambda: not (blobs / digest).exists() and self.objects(digest))
+        self.s3.put_object(Bucket=BUCKET, Key=name, Body=weights[::-1])
+        self.izar(command)
+        until(lambda: self.s3.get_object(Bucket=BUCKET, Key=name)["Body"].read() == weights)
 
     def test_a_backup_has_checksums_unless_the_store_refuses_them(self):
         for rule in ("locked", "plain"):

@@ -63,6 +63,7 @@ pub async fn check_tokenizer(engine: &Engine) -> anyhow::Result<()> {
         }
     };
     let Some(reply) = ask(&engine.server, "/tokenize", Some(&body)).await? else {
+        eprintln!("the server has no /tokenize, so make sure yourself that it serves this model");
         return Ok(());
     };
     let tokens = reply["tokens"].as_array().into_iter().flatten();
@@ -81,12 +82,18 @@ pub async fn try_out(engine: &mut Engine) -> anyhow::Result<()> {
         engine.facts.context = model.as_ref().and_then(context_of);
     }
     let first = run(engine, &job(engine.text.encode("The")?)?).await;
-    first.context("a first request failed")?;
+    first.map_err(|error| match error.downcast_ref() {
+        Some(Complaint { status: 404, .. }) => error.context(format!(
+            "it is no {}; check `kind` in agent.toml",
+            engine.kind
+        )),
+        _ => error.context("a first request failed"),
+    })?;
     engine.grammars = try_grammars(engine).await;
     if engine.text.vision().is_some() {
         engine.no_images = try_image(engine).await.err().map(|why| match engine.kind {
             Kind::Vllm => format!(
-                "it takes no images ({why:#}); check that this vLLM has {}, and was started with it",
+                "it takes no images ({why:#}); start it with {}, and upgrade it if it lacks that flag",
                 dialect::IMAGE_FLAG
             ),
             _ => format!("it takes no images ({why:#})"),
@@ -119,8 +126,11 @@ async fn try_grammars(engine: &Engine) -> Grammars {
     {
         return Grammars::AfterThinking;
     }
+    // The refusal names a field of the trial, which no client has sent.
+    let why = format!("{why:#}");
+    let cause = why.rsplit("`: ").next().unwrap_or_default();
     Grammars::Never(format!(
-        "it failed a trial ({why:#}); start it with a backend for grammars"
+        "it failed a trial ({cause}); start it with a backend for grammars"
     ))
 }
 

@@ -18,7 +18,12 @@ pub async fn run(common: &Common) -> anyhow::Result<()> {
 
 fn human(pruned: &Pruned) -> String {
     let own = show::bytes(pruned.controller_bytes);
-    let mut text = format!("this controller: freed {own}\n");
+    let busy = if pruned.importing {
+        "; it deletes nothing during an import"
+    } else {
+        ""
+    };
+    let mut text = format!("this controller: freed {own}{busy}\n");
     for agent in &pruned.agents {
         let problem = agent.problem.as_ref();
         let problem = problem.map_or(String::new(), |problem| format!("; {problem}"));

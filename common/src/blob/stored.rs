@@ -4,7 +4,8 @@
 //! shape costs almost nothing, and a damaged copy never passes for the original.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
@@ -24,16 +25,13 @@ impl Store {
         let mut find = |path: &PathBuf| -> io::Result<Option<Hash>> {
             let bytes = path.metadata()?.len();
             let alike = stored.iter().filter(|(_, size)| **size == bytes);
-            let mut found = None;
-            for (hash, _) in alike {
-                // A stored file that cannot be read is replaced.
-                if shared_hash(path, &self.path(hash)).is_ok_and(|shared| shared == Some(*hash)) {
-                    found = Some(*hash);
-                    break;
-                }
-            }
+            let mut found = alike
+                .map(|(hash, _)| *hash)
+                .find(|hash| self.has_intact(path, hash));
             if found.is_none() && self.moves_files() {
-                found = Some(hash_file(path)?.0).filter(|hash| self.is_remote(hash));
+                let (hash, _) = hash_file(path)?;
+                // Importing again is how an operator mends the object store.
+                found = self.has_intact(path, &hash).then_some(hash);
             }
             done += found.map_or(0, |_| bytes);
             report(done);
@@ -44,24 +42,31 @@ impl Store {
             .map(|path| find(path).with_context(|| format!("read {}", path.display())))
             .collect()
     }
-}
 
-/// The hash of two files if they are equal.
-fn shared_hash(one: &Path, other: &Path) -> io::Result<Option<Hash>> {
-    let files = [File::open(one)?, File::open(other)?];
-    let mut pieces = [Vec::new(), Vec::new()];
-    let mut hasher = Hasher::default();
-    loop {
-        for (file, piece) in files.iter().zip(&mut pieces) {
-            piece.clear();
-            file.take(PIECE_BYTES as u64).read_to_end(piece)?;
-        }
-        if pieces[0] != pieces[1] {
+    /// Whether the file at `path` is stored under this hash. A stored file that cannot be read is not.
+    fn has_intact(&self, path: &Path, hash: &Hash) -> bool {
+        self.shared_hash(path, hash)
+            .is_ok_and(|shared| shared == Some(*hash))
+    }
+
+    /// The hash of a local file, if it equals a stored one.
+    fn shared_hash(&self, path: &Path, stored: &Hash) -> io::Result<Option<Hash>> {
+        let (file, stored) = (File::open(path)?, self.reader(stored)?);
+        let bytes = file.metadata()?.len();
+        if bytes != stored.length()? {
             return Ok(None);
         }
-        if pieces[0].is_empty() {
-            return Ok(Some(hasher.finish()));
+        let (mut own, mut other) = (vec![0; PIECE_BYTES], vec![0; PIECE_BYTES]);
+        let mut hasher = Hasher::default();
+        for offset in (0..bytes).step_by(PIECE_BYTES) {
+            let length = (bytes - offset).min(PIECE_BYTES as u64) as usize;
+            file.read_exact_at(&mut own[..length], offset)?;
+            stored.read_range(&mut other[..length], offset)?;
+            if own[..length] != other[..length] {
+                return Ok(None);
+            }
+            hasher.update(&own[..length]);
         }
-        hasher.update(&pieces[0]);
+        Ok(Some(hasher.finish()))
     }
 }

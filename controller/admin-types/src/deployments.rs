@@ -62,6 +62,8 @@ pub struct Begun {
 pub struct Pruned {
     /// What interrupted imports had left on this controller.
     pub controller_bytes: u64,
+    /// An import is running there, so nothing was deleted.
+    pub importing: bool,
     pub agents: Vec<PrunedAgent>,
     /// Revisions that no deployment uses. Their files stay on the controllers until they are removed.
     pub undeployed: Vec<Hash>,

@@ -33,6 +33,10 @@ pub fn lark(grammar: &Grammar) -> Result<String, String> {
 /// The grammar for checking an answer of an engine that has compiled the schema in its own way. It allows JSON's
 /// white space and escapes, which Izar's own engine limits.
 pub fn lenient(grammar: &Grammar) -> Grammar {
+    if let Grammar::Lark(lark) = grammar {
+        let escapes = r#""json_allow_general_unicode_escapes":"#;
+        return Grammar::Lark(lark.replace(&format!("{escapes}false"), &format!("{escapes}true")));
+    }
     let (Grammar::JsonObject | Grammar::JsonSchema(_), Ok(mut schema)) =
         (grammar, json_schema(grammar))
     else {

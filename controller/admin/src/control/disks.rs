@@ -23,8 +23,8 @@ const PRUNE_WITHIN: Duration = Duration::from_secs(20);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 impl Control {
-    pub(super) fn peers(&self) -> Peers {
-        Peers::now(&self.parts.raft, &self.parts.store)
+    pub(super) async fn peers(&self) -> Peers {
+        Peers::now(&self.parts.raft, &self.parts.store).await
     }
 
     /// The disks whose room is known, each with what it lacks of a registered model's `files`.
@@ -32,7 +32,7 @@ impl Control {
         let store = self.parts.store.clone();
         let own = tasks::blocking(move || store.spare_bytes()).await;
         let own = own.map(|spare| (self.parts.raft.origin().node.clone(), spare));
-        let controllers = own.into_iter().chain(self.peers().spare_bytes);
+        let controllers = own.into_iter().chain(self.peers().await.spare_bytes);
         // Their room was checked when the model was registered.
         let controllers = controllers.map(|(node, spare_bytes)| Disk {
             node,
@@ -57,13 +57,14 @@ impl Control {
 /// `POST /v1/prune`. Deletes only what can be fetched again from the controllers, and unfinished copies.
 pub(super) async fn prune(Extract(control): Shared) -> Result<Json<Pruned>, Error> {
     let config = control.current().await?;
-    let mut controller_bytes = 0;
+    let (mut controller_bytes, mut importing) = (0, true);
     // The copies of a running import stay.
     if let Ok(_place) = control.importing.try_acquire() {
         let store = control.parts.store.clone();
         let removed = tasks::blocking(move || store.remove_staged(|_| false)).await;
         let failed = |error| Error::Internal(format!("delete unfinished copies: {error}"));
         controller_bytes = removed.map_err(failed)?;
+        importing = false;
     }
     let agents = prune_agents(&control, &config).await;
 
@@ -77,6 +78,7 @@ pub(super) async fn prune(Extract(control): Shared) -> Result<Json<Pruned>, Erro
     control.note_local("", &act).await;
     Ok(Json(Pruned {
         controller_bytes,
+        importing,
         agents,
         undeployed: revisions.filter(|revision| !is_used(revision)).collect(),
     }))

@@ -206,7 +206,7 @@ async fn pull(
 ) -> Result<(), Error> {
     let mut arrival = Arrival {
         store: control.parts.store.clone(),
-        peers: control.peers(),
+        peers: control.peers().await,
         encrypt: order.encrypt,
         cancel: download.cancel.clone(),
         pull: None,

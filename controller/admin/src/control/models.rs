@@ -108,7 +108,7 @@ pub(super) async fn register(
     };
     let progress = control.imported.clone();
     progress.send_replace(Progress::default());
-    let peers = control.peers();
+    let peers = control.peers().await;
     let (name, store) = (order.name, control.parts.store.clone());
     // Until the model is registered, the store would treat its files as unused and delete them.
     let _hold = store.hold().await;
@@ -123,7 +123,7 @@ pub(super) async fn register(
                     peers,
                     progress,
                     key,
-                    ..given
+                    ..*given
                 },
                 &store,
             ),
@@ -143,7 +143,7 @@ pub(super) async fn register(
         manifest,
         registered: control.parts.raft.clock().now(),
     };
-    let registered = match check_room(&control, &model.manifest) {
+    let registered = match check_room(&control, &model.manifest).await {
         Ok(()) => {
             control
                 .order(Command::RegisterModel(model.manifest.clone()))
@@ -171,9 +171,9 @@ pub(super) async fn register(
 }
 
 /// Fails if another controller has no room for those of a model's files that are new to the site.
-fn check_room(control: &Control, manifest: &Manifest) -> Result<(), Error> {
-    let files = manifest.files.iter().map(|file| (file.hash, file.bytes));
-    let checked = control.peers().check(files);
+async fn check_room(control: &Control, manifest: &Manifest) -> Result<(), Error> {
+    let peers = control.peers().await;
+    let checked = peers.check(manifest.files.iter().map(|file| (file.hash, file.bytes)));
     checked.map_err(|refusal| Error::Conflict(refusal.to_string()))
 }
 
@@ -185,7 +185,10 @@ pub async fn progress(Extract(control): Shared) -> Json<Progress> {
 /// What to import.
 #[derive(Debug)]
 enum Source {
-    Files { path: PathBuf, given: import::Given },
+    Files {
+        path: PathBuf,
+        given: Box<import::Given>,
+    },
     Echo(Echo),
 }
 
@@ -205,7 +208,7 @@ fn check_source(order: &Import) -> Result<Source, Error> {
             };
             Ok(Source::Files {
                 path: path.clone(),
-                given,
+                given: Box::new(given),
             })
         }
         (Some(path), None) => Err(Error::Invalid(format!(

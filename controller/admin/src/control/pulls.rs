@@ -44,7 +44,7 @@ pub async fn begin(Extract(control): Shared, body: JsonBody<Begin>) -> Result<Js
     check_name(&order.name)?;
     let store = control.parts.store.clone();
     set_damaged_aside(&store, &order.files).await?;
-    let peers = control.peers();
+    let peers = control.peers().await;
     on_disk(move || pulls::begin(&store, &peers, &order.files, order.encrypt)).await
 }
 

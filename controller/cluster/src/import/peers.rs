@@ -20,7 +20,7 @@ pub struct Peers {
 
 impl Peers {
     /// With an object store, controllers do not copy weights from each other.
-    pub fn now(raft: &Raft, store: &Store) -> Self {
+    pub async fn now(raft: &Raft, store: &Store) -> Self {
         if store.moves_files() {
             return Self::default();
         }
@@ -31,9 +31,10 @@ impl Peers {
             .flat_map(|model| &model.manifest.files);
         let sizes: BTreeMap<Hash, u64> = files.map(|file| (file.hash, file.bytes)).collect();
         let lost = sizes.iter().filter(|(hash, _)| !store.has(hash));
+        let lost_bytes = lost.map(|(_, bytes)| bytes).sum();
         Self {
-            spare_bytes: raft.model_room(),
-            lost_bytes: lost.map(|(_, bytes)| bytes).sum(),
+            spare_bytes: raft.model_room(lost_bytes).await,
+            lost_bytes,
             known: sizes.into_keys().collect(),
         }
     }

@@ -45,8 +45,11 @@ pub enum Disk {
 pub struct Spare {
     disk: Disk,
     bytes: u64,
-    /// Everything through this entry was on the disk.
+    /// Everything through this entry was on the disk, or is counted in `unfetched`.
     durable: u64,
+    /// For the disk of models: the bytes of registered files that it still lacks.
+    #[serde(default)]
+    unfetched: u64,
 }
 
 /// Why data is refused.
@@ -120,12 +123,24 @@ impl Raft {
         }
     }
 
-    /// How many more bytes of model files each other voter can take, if it can be reached.
-    pub fn model_room(&self) -> Vec<(NodeId, u64)> {
-        let (_, mut spares) = self.spares(|disk| *disk == Disk::Models);
-        spares.retain(|(node, _)| *node != self.origin.node);
-        let bytes = |(node, spare): (NodeId, Spare)| (node, spare.bytes);
-        spares.into_iter().map(bytes).collect()
+    /// How many more bytes of model files each other voter can take, once it has fetched the registered ones. It
+    /// will not fetch the `absent` bytes of those, which this member lacks too. Leaves out who cannot be reached.
+    pub async fn model_room(&self, absent: u64) -> Vec<(NodeId, u64)> {
+        let (applied, began) = (self.config.borrow().applied, Instant::now());
+        loop {
+            let (_, mut spares) = self.spares(|disk| *disk == Disk::Models);
+            spares.retain(|(node, _)| *node != self.origin.node);
+            let is_fresh = spares.iter().all(|(_, spare)| spare.durable >= applied);
+            if is_fresh || began.elapsed() >= PATIENCE {
+                let left = |(node, spare): (NodeId, Spare)| {
+                    let coming = spare.unfetched.saturating_sub(absent);
+                    (node, spare.bytes.saturating_sub(coming))
+                };
+                return spares.into_iter().map(left).collect();
+            }
+            self.reports.hurry();
+            tokio::time::sleep(LOOK).await;
+        }
     }
 
     /// The disks for whose sake data is refused now.

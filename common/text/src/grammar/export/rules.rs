@@ -166,7 +166,8 @@ impl Rules {
             if body.is_empty() || body == "[]" {
                 return Err("a part of it allows no text".to_owned());
             }
-            if matches!(rule, Rule::Text(text) if text.contains('\0')) || body == r"[\x00-\x00]" {
+            if matches!(rule, Rule::Text(text) if text.contains('\0')) || body == r"[\u0000-\u0000]"
+            {
                 return Err("llama.cpp cannot write the character U+0000".to_owned());
             }
             gbnf += &format!("r{id} ::= {body}\n");
@@ -216,10 +217,11 @@ pub fn all_but(characters: impl IntoIterator<Item = char>) -> ClassUnicode {
     class
 }
 
+/// Never `\x`: xgrammar would read the digits and letters after it as a part of the number.
 fn escape(c: char) -> String {
     match c {
         _ if c.is_ascii_alphanumeric() => c.to_string(),
-        _ if c.is_ascii() => format!("\\x{:02X}", u32::from(c)),
+        _ if c.is_ascii() => format!("\\u{:04X}", u32::from(c)),
         _ => format!("\\U{:08X}", u32::from(c)),
     }
 }

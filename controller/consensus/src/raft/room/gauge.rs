@@ -6,7 +6,9 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use futures_util::future;
+use izar_common::id::Hash;
 use izar_common::{disk, tasks};
+use izar_state::State;
 
 use super::{Disk, Room, Spare};
 use crate::raft::Raft;
@@ -35,17 +37,29 @@ impl Raft {
             if !self.room.gauge.begin(disk) {
                 continue;
             }
-            let durable = *self.durable.reached.borrow();
+            let (durable, files) = match disk {
+                Disk::Models => self
+                    .state()
+                    .read(|state| (state.applied(), model_files(state))),
+                _ => (*self.durable.reached.borrow(), BTreeMap::new()),
+            };
             let (room, disk, home) = (
                 self.room.clone(),
                 disk.clone(),
                 self.texts.home().to_owned(),
             );
             running.push(tasks::spawn_blocking(move || {
+                // Counted first: a file that arrives meanwhile then counts twice rather than never.
+                let store = room.settings.get().map(|(store, _)| store);
+                let missing = |(hash, bytes): (Hash, u64)| {
+                    bytes.saturating_sub(store.map_or(0, |store| store.allocated(&hash)))
+                };
+                let unfetched = files.into_iter().map(missing).sum();
                 let spare = measure(&room, &disk, &home).map(|bytes| Spare {
                     disk: disk.clone(),
                     bytes,
                     durable,
+                    unfetched,
                 });
                 let done = Measurement {
                     is_running: false,
@@ -87,6 +101,12 @@ impl Gauge {
             .lock()
             .expect("no panic while the measurements are held")
     }
+}
+
+/// The size of each file of the registered models.
+fn model_files(state: &State) -> BTreeMap<Hash, u64> {
+    let files = state.manifests().flat_map(|(_, manifest)| &manifest.files);
+    files.map(|file| (file.hash, file.bytes)).collect()
 }
 
 /// The bytes above a disk's reserve. Some network file systems report no size at all.

@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use izar_common::health::Report;
 use izar_common::health::gpu::{State, View};
-use izar_common::manifest::Kind;
-use izar_common::wire::agent::{Card, Cards, Quant};
-use izar_common::wire::level;
+use izar_common::manifest::{File, Kind};
+use izar_common::wire::agent::{Card, Cards, ModelDisk, Quant};
+use izar_common::wire::external::{self, External, Offer};
+use izar_common::wire::{Tagged, level};
 use izar_sizing::Footprint;
 
 use super::*;
@@ -359,4 +360,47 @@ fn a_cpu_gets_int8_and_a_full_context_as_far_as_its_memory_allows() {
     assert_eq!(choice(2, 128), Some((Quant::Int8, 1, 12)));
     assert_eq!(choice(1, 32), Some((Quant::Int4, 1, 4)));
     assert_eq!(choice(1, 16), None);
+}
+
+#[test]
+fn a_model_larger_than_a_card_needs_the_server_s_memory_for_its_experts_and_a_disk() {
+    let mut cluster = Cluster::new(1, &[&[40]]);
+    let manifest = &mut cluster.config.models.values_mut().next().unwrap().manifest;
+    manifest.files.push(File {
+        name: "model.safetensors".into(),
+        hash: Hash([7; 32]),
+        bytes: 600 * GIB,
+    });
+    let option = "kt-num-gpu-experts".to_owned();
+    let offer = Offer {
+        kind: external::Kind::Sglang,
+        attached: false,
+        options: [option.clone()].into(),
+        address: None,
+        port: 0,
+    };
+    cluster.engine().external = Some(Box::new(External {
+        name: "sglang".into(),
+        kind: offer.kind,
+        attached: false,
+        options: BTreeMap::new(),
+        nodes: 1,
+        group: None,
+    }));
+    cluster.a1().offers.engines = [("sglang".into(), Tagged(offer))].into();
+    cluster.report().memory_bytes = 512 * GIB;
+    assert!(cluster.blocked().contains("free on cuda:0 of 614400 MiB"));
+
+    cluster.engine().external.as_mut().unwrap().options = [(option, "8".into())].into();
+    assert!(cluster.blocked().contains("free memory of 614400 MiB"));
+
+    cluster.report().memory_bytes = 1024 * GIB;
+    let disk = |held_gib: u64| ModelDisk {
+        spare_bytes: Some(100 * GIB),
+        files: [(Hash([7; 32]).short(), held_gib * GIB)].into(),
+    };
+    cluster.a1().model_disk = Some(disk(400).into());
+    assert!(cluster.blocked().contains("102400 MiB of model files"));
+    cluster.a1().model_disk = Some(disk(550).into());
+    assert_eq!(cluster.settle(), "a1:0");
 }
