@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use izar_common::id::{Hash, NodeId, Role};
-use izar_common::manifest::File;
+use izar_common::manifest::{File, Kind};
 use izar_common::wire::agent::{EngineOptions, Prune};
 use izar_state::{Config, Deployment};
 use schemars::JsonSchema;
@@ -51,7 +51,9 @@ pub fn files<'a>(
     let count = if engine.is_attached() { 1 } else { usize::MAX };
     let models = engine
         .revisions(revision)
-        .filter_map(|revision| config.models.get(&revision));
+        .filter_map(|revision| config.models.get(&revision))
+        // The echo model is built in.
+        .filter(|model| !matches!(model.manifest.kind, Kind::Echo { .. }));
     models.flat_map(move |model| model.manifest.all_files().take(count))
 }
 
