@@ -129,7 +129,7 @@ def a_second_server_does_not_help_while_its_gpu_is_taken(proof: Any) -> str:
 def a_sole_replica_moves_to_a_free_gpu_and_no_request_fails(proof: Any) -> object:
     with Load(proof.operator, ("c1",)) as load:
         run = proof.operator.play("site", "-e agent_log_level=warn")
-    proof.need("restart in place" not in run.output, run.output[-6000:])
+    proof.need("these models cannot move" not in run.output, run.output[-6000:])
     return load
 
 
