@@ -1,12 +1,12 @@
 //! Group commit: collects the commands of this controller into numbered batches and sends them to
 //! the leader.
 //!
-//! A command leaves at once if few batches are unsettled; otherwise it shares the next batch with
-//! the commands that wait with it. So nothing is delayed on purpose, and higher load makes larger
-//! batches instead of more of them. The only exception is the end of a turn: no client waits for
-//! it, so it may wait briefly for the next batch. If the leader changes or does not react, a batch
-//! is sent again with the same bytes; the state applies it only once. A batch is settled when this
-//! node applies it, and only then do its callers get their replies.
+//! A command leaves at once if no batch is unsettled; otherwise it waits for that one, but not for long,
+//! and shares the next batch with all that arrive meanwhile. So higher load makes larger batches instead
+//! of more of them. No client waits for the end of a turn, so it may also wait briefly for other commands.
+//! If the leader changes or does not react, a batch is sent again with the same bytes; the state applies
+//! it only once. A batch is settled when this node applies it, and only then do its callers get their
+//! replies.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
@@ -35,9 +35,11 @@ const BATCH_COMMANDS: usize = 1024;
 const BATCH_BYTES: usize = 1 << 20;
 /// Bytes of a single command; a log entry may have more.
 pub const COMMAND_BYTES: usize = 4 << 20;
-/// Batches in flight: enough to keep disk and network busy, few enough that batches grow under
-/// load.
+/// Batches in flight, if they are large or slow: enough to keep disk and network busy.
 const UNSETTLED: usize = 4;
+/// How long a small batch holds back the next one: longer than a commit usually takes, and much shorter
+/// than [`RESEND`], so that a lost batch delays only its own commands.
+const HOLD: Duration = Duration::from_millis(20);
 /// How long the ends of turns wait for other commands. Every batch that this saves also saves an
 /// fsync on each member.
 const RIDE: Duration = Duration::from_millis(10);
@@ -80,9 +82,13 @@ struct Sent {
 }
 
 impl Sent {
+    fn is_small(&self) -> bool {
+        self.frame.len() < BATCH_BYTES
+    }
+
     /// When it is sent again, unless the leader changes.
     fn due(&self) -> Instant {
-        match self.frame.len() < BATCH_BYTES {
+        match self.is_small() {
             true => self.last + RESEND,
             false => self.last + RESEND_LARGE,
         }
@@ -94,6 +100,15 @@ impl Unsettled {
         self.batches
             .lock()
             .expect("no panic while the batches are held")
+    }
+    /// When the next batch may leave at the latest. `None` if one must be settled or given up first.
+    fn next_departure(&self, now: Instant) -> Option<Instant> {
+        let batches = self.lock();
+        match batches.values().next_back() {
+            _ if batches.len() >= UNSETTLED => None,
+            Some(newest) if newest.is_small() => Some(now.max(newest.first + HOLD)),
+            _ => Some(now),
+        }
     }
     /// Whether a batch was given up although there was a leader, and none was settled since.
     pub fn is_stalled(&self) -> bool {
@@ -150,9 +165,7 @@ impl Proposer {
             if ride.is_some_and(|until| until <= Instant::now()) {
                 ride = None;
             }
-            while !backlog.is_empty() && ride.is_none() && self.unsettled.lock().len() < UNSETTLED {
-                self.send_next(&mut backlog, &mut next_seq);
-            }
+            let pause = ride.or_else(|| self.send_backlog(&mut backlog, &mut next_seq));
             let wake = self.next_wake();
             tokio::select! {
                 biased;
@@ -172,10 +185,33 @@ impl Proposer {
                     ride = (alone && !full).then(|| ride.unwrap_or_else(|| Instant::now() + RIDE));
                     backlog.extend(arrived.drain(..));
                 }
-                () = tokio::time::sleep_until(ride.unwrap_or_else(Instant::now)), if ride.is_some() => ride = None,
+                () = tokio::time::sleep_until(pause.unwrap_or_else(Instant::now)), if pause.is_some() => ride = None,
             }
         }
         self.unsettled.lock().clear();
+    }
+
+    /// Sends what may leave now. Returns until when the rest is held back.
+    fn send_backlog(
+        &mut self,
+        backlog: &mut VecDeque<Waiting>,
+        next_seq: &mut u64,
+    ) -> Option<Instant> {
+        while !backlog.is_empty() {
+            let now = Instant::now();
+            let departure = self.unsettled.next_departure(now)?;
+            if departure > now {
+                return Some(departure);
+            }
+            // These arrived while the backlog waited, without waking this task.
+            while backlog.len() < BATCH_COMMANDS
+                && let Ok(waiting) = self.commands.try_recv()
+            {
+                backlog.push_back(waiting);
+            }
+            self.send_next(backlog, next_seq);
+        }
+        None
     }
 
     /// Puts waiting commands into the next batch and sends it.
@@ -311,5 +347,35 @@ pub async fn propose(
         Err(_) => Err(unavailable(
             "no quorum decided in time; the proposal may still take effect",
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// How long the next batch waits, if batches of these sizes left `age` ago and are unsettled.
+    fn delay(sizes: &[usize], age: Duration) -> Option<Duration> {
+        let (unsettled, first) = (Unsettled::default(), Instant::now());
+        let batches = sizes.iter().map(|size| Sent {
+            frame: vec![0; *size].into(),
+            members: None,
+            replies: Vec::new(),
+            first,
+            last: first,
+        });
+        unsettled.lock().extend((1..).zip(batches));
+        let now = first + age;
+        Some(unsettled.next_departure(now)? - now)
+    }
+
+    #[test]
+    fn only_a_small_and_recent_batch_holds_back_the_next() {
+        let zero = Duration::ZERO;
+        assert_eq!(delay(&[], zero), Some(zero));
+        assert_eq!(delay(&[100], HOLD / 4), Some(HOLD * 3 / 4));
+        assert_eq!(delay(&[100], RESEND / 10), Some(zero), "it may be lost");
+        assert_eq!(delay(&[100, BATCH_BYTES], zero), Some(zero));
+        assert_eq!(delay(&[100; UNSETTLED], RESEND), None);
     }
 }
