@@ -49,7 +49,7 @@ const ROW_LIMIT: usize = 8 << 20;
 const SUMMARY_LIMIT: usize = 4 << 10;
 /// Segments and files are split into pieces of this size.
 const PIECE_BYTES: usize = 1 << 20;
-const UNUSABLE: &str = "the backup is unusable: take a full backup";
+const UNUSABLE: &str = "the backup is unusable: try another copy or an earlier backup; if the site still runs, take a full backup";
 
 /// Names a group by its content.
 pub type GroupId = [u8; 16];
