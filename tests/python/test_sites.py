@@ -222,3 +222,16 @@ class Together(Sites):
             away.rename(file)
         self.client(pair, B).contexts.get(context)
         self.change("tenants erase clinic")
+
+    def test_a_backlog_of_many_shipments_arrives_whole(self):
+        pair = self.pair()
+        with self.fault(cut=True):
+            # Over 4 MiB in all. The turns of each conversation are in different shipments.
+            contexts = [None] * 40
+            for _ in range(3):
+                for number, context in enumerate(contexts):
+                    turn = {**HELLO, "prompt": f"{number} {'river' * 8000}", "context_id": context}
+                    contexts[number] = self.client(pair).chat.complete(**turn)["data"]["context_id"]
+        for context in contexts:
+            ours, theirs = (self.client(pair, at).contexts.get(context)["data"]["messages"] for at in (A, B))
+            self.assertEqual((len(theirs), theirs), (6, ours))

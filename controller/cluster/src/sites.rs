@@ -1,7 +1,7 @@
 //! The link to the other site. It moves data; `state/sites` has the rules.
 //!
 //! Every controller keeps a connection to every controller of the partner (`contacts`), on a UDP port of
-//! its own, so that the other site can never speak Raft here. The leader sends shipments (`lead`), and
+//! its own, so that the other site can never speak Raft here. The leader sends shipments (`ship`), and
 //! the controller that receives one proposes it (`serve`). Requests that need the partner use `wait`.
 
 mod contacts;
@@ -11,6 +11,7 @@ mod lives;
 pub mod protocol;
 pub mod report;
 mod serve;
+mod ship;
 mod trail;
 mod wait;
 

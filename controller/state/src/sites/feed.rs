@@ -122,13 +122,37 @@ impl State {
         feed: Feed,
         bytes: usize,
     ) -> Option<(Shipment, RangeInclusive<u64>)> {
+        self.shipment_after(feed, self.partner()?.feed(feed).acknowledged, bytes)
+    }
+
+    /// The rows that follow a shipment which is still on its way, if there are any. They may be sent once the
+    /// partner has merged `earlier`, and acknowledged once that is acknowledged.
+    pub fn following_shipment(
+        &self,
+        earlier: &Shipment,
+        bytes: usize,
+    ) -> Option<(Shipment, RangeInclusive<u64>)> {
+        // A receipt can put texts back into their feed, whose end is therefore unknown before it.
+        if earlier.reaches_head || earlier.feed != Feed::Traffic {
+            return None;
+        }
+        self.shipment_after(earlier.feed, earlier.through, bytes)
+            .filter(|(next, _)| next.lives == earlier.lives && !next.rows.is_empty())
+    }
+
+    fn shipment_after(
+        &self,
+        feed: Feed,
+        after: u64,
+        bytes: usize,
+    ) -> Option<(Shipment, RangeInclusive<u64>)> {
         let partner = self.partner()?;
         let progress = partner.feed(feed);
         progress.pending_since_ms?;
         let mut shipment = Shipment {
             lives: partner.lives()?,
             feed,
-            after: progress.acknowledged,
+            after,
             through: progress.head,
             reaches_head: (feed != Feed::Traffic || partner.backfill.is_none())
                 && !self.is_filling(feed),
@@ -139,7 +163,7 @@ impl State {
         let mut weight = 0;
         let mut names = 0;
         let mut owners = BTreeSet::new();
-        for Queued { name, position } in self.queued(feed) {
+        for Queued { name, position } in self.queued(feed, after) {
             // Names from earlier lives can be ahead of the backfill, and so of their parents.
             let is_early = match (&name, &partner.backfill) {
                 (Name::Exchange(project, id, _) | Name::Text(project, id, _), Some(from)) => {

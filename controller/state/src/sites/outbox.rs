@@ -20,7 +20,9 @@ pub(crate) struct Queued {
 impl State {
     /// The rows that the partner has not acknowledged, oldest first.
     pub fn unacknowledged(&self, feed: Feed) -> impl Iterator<Item = Name> {
-        self.queued(feed).map(|queued| queued.name)
+        // Starting after what is acknowledged skips the deletions in the overlay.
+        let done = self.partner().map_or(0, |it| it.feed(feed).acknowledged);
+        self.queued(feed, done).map(|queued| queued.name)
     }
 
     /// How many they are. All that have yet to enter the feed after a pairing count as one.
@@ -50,10 +52,8 @@ impl State {
         })
     }
 
-    pub(super) fn queued(&self, feed: Feed) -> impl Iterator<Item = Queued> {
-        // Starting after what is acknowledged skips the deletions in the overlay.
-        let done = self.partner().map_or(0, |it| it.feed(feed).acknowledged);
-        let span = positions(feed).all().after(positions(feed).number(done));
+    pub(super) fn queued(&self, feed: Feed, after: u64) -> impl Iterator<Item = Queued> {
+        let span = positions(feed).all().after(positions(feed).number(after));
         let entries = self.bulk.entries(span);
         entries.map(|entry| bulk::decode(&entry.value))
     }

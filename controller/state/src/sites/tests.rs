@@ -59,9 +59,12 @@ struct World {
 #[derive(Clone)]
 enum Message {
     Order(Order),
-    /// With the records that were outstanding, and when it was made.
-    Shipment(Shipment, RangeInclusive<u64>, u64),
+    /// With those that were made ahead, each of which leaves when the one before it is merged.
+    Shipments(Vec<Parcel>),
 }
+
+/// With the records that were outstanding, and when it was made.
+type Parcel = (Shipment, RangeInclusive<u64>, u64);
 
 #[test]
 fn no_interleaving_breaks_an_invariant() {
@@ -241,7 +244,11 @@ impl World {
 
     fn ship(&mut self, at: usize, feed: Feed, bytes: usize, most_records: usize) {
         let site = &self.sites[at];
-        if let Some((mut shipment, records)) = site.state.next_shipment(feed, bytes) {
+        let mut parcels = Vec::new();
+        let mut next = site.state.next_shipment(feed, bytes);
+        while parcels.len() < 3
+            && let Some((mut shipment, records)) = next
+        {
             let frames: Vec<_> = records
                 .clone()
                 .take(most_records)
@@ -260,10 +267,11 @@ impl World {
                     *sealed = vec![1];
                 }
             }
-            self.wire.push((
-                1 - at,
-                Message::Shipment(shipment, records, self.clock_ms(at)),
-            ));
+            next = site.state.following_shipment(&shipment, bytes);
+            parcels.push((shipment, records, self.clock_ms(at)));
+        }
+        if !parcels.is_empty() {
+            self.wire.push((1 - at, Message::Shipments(parcels)));
         }
     }
 
@@ -284,7 +292,8 @@ impl World {
     fn receive(&mut self, at: usize, message: Message) -> Result<()> {
         match message {
             Message::Order(order) => drop(self.order(at, order)),
-            Message::Shipment(shipment, records, made_ms) => {
+            Message::Shipments(mut parcels) => {
+                let (shipment, records, made_ms) = parcels.remove(0);
                 let answer = match self.order(at, Order::Merge(shipment.clone().into())) {
                     Reply::Done => Order::Acknowledge(shipment.receipt(
                         &records,
@@ -297,6 +306,19 @@ impl World {
                     Reply::Rejected(Rejection::Sites(Refusal::OtherLife)) => return Ok(()),
                     Reply::Rejected(other) => bail!("a shipment was refused: {other:?}"),
                 };
+                let has_next = matches!(answer, Order::Acknowledge(_)) && !parcels.is_empty();
+                if has_next
+                    && self.random.random()
+                    && self.order(1 - at, answer.clone()) == Reply::Done
+                {
+                    self.wire.push((at, Message::Shipments(parcels)));
+                    return Ok(());
+                }
+                // The next one also leaves if the receipt fails, but is then never acknowledged.
+                if has_next && self.random.random() {
+                    let merge = Order::Merge(parcels.remove(0).0.into());
+                    self.wire.push((at, Message::Order(merge)));
+                }
                 self.wire.push((1 - at, Message::Order(answer)));
             }
         }
@@ -320,7 +342,7 @@ impl World {
                 }
             }
             // A text that was lost with its site is retried until it expires.
-            if !self.wire.iter().all(|(_, message)| matches!(message, Message::Shipment(shipment, ..) if shipment.feed == Feed::Texts && shipment.reaches_head)) {
+            if !self.wire.iter().all(|(_, message)| matches!(message, Message::Shipments(parcels) if parcels[0].0.feed == Feed::Texts && parcels[0].0.reaches_head)) {
                 last_news = round;
             }
             if round > last_news + 2 {
