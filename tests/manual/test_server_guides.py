@@ -170,6 +170,7 @@ class ByHand(OnServers):
 class WithAnsible(OnServers):
     def test_a_site_is_installed_and_operated(self):
         self.install()
+        self.replace_pepper()
         self.restore()
         self.replace_master_key()
         self.upgrade()
@@ -198,6 +199,23 @@ class WithAnsible(OnServers):
         self.node = CONTROL
         self.assertEqual(self.printed.strip(), self.do("cat /etc/izar-deploy/pki/master-key"))
         self.deploy()
+
+    def replace_pepper(self):
+        self.open("systemd")
+        self.steps = []
+        rotate = f"ansible-playbook -i /etc/izar-deploy/hosts.yml playbooks/{self.quoted('rotate_pepper')}"
+        forget = f"{rotate} {self.quoted('-e pki_forget_pepper')}"
+        old = self.do("cat /etc/izar-deploy/pki/pepper")
+        self.do(rotate)
+        self.assertNotEqual(self.do("cat /etc/izar-deploy/pki/pepper"), old)
+
+        status, printed = self.shell(forget)
+        self.assertNotEqual(status, 0)
+        self.assertIn("would be refused without the previous pepper", printed)
+        self.wait_for_answer()
+        self.do(forget)
+        self.assertNotIn("-pepper", self.on_server("cat /etc/izar/controller.toml; ls /etc/credstore*"))
+        self.wait_for_answer()
 
     def restore(self):
         backup = self.servers.json("c1", "izar --json backup --to /srv/backups")["kept_as"]
