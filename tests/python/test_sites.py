@@ -225,13 +225,14 @@ class Together(Sites):
 
     def test_a_backlog_of_many_shipments_arrives_whole(self):
         pair = self.pair()
+        clients = [self.client(pair, at) for at in (A, B)]
         with self.fault(cut=True):
-            # Over 4 MiB in all. The turns of each conversation are in different shipments.
-            contexts = [None] * 40
+            # Over 3 MiB in all. The turns of each conversation are in different shipments.
+            contexts = [None] * 110
             for _ in range(3):
                 for number, context in enumerate(contexts):
-                    turn = {**HELLO, "prompt": f"{number} {'river' * 8000}", "context_id": context}
-                    contexts[number] = self.client(pair).chat.complete(**turn)["data"]["context_id"]
+                    turn = {**HELLO, "prompt": f"{number} {'river' * 2000}", "context_id": context}
+                    contexts[number] = clients[A].chat.complete(**turn)["data"]["context_id"]
         for context in contexts:
-            ours, theirs = (self.client(pair, at).contexts.get(context)["data"]["messages"] for at in (A, B))
+            ours, theirs = (client.contexts.get(context)["data"]["messages"] for client in clients)
             self.assertEqual((len(theirs), theirs), (6, ours))
