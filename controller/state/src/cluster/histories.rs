@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::Cluster;
 use crate::State;
 use crate::base::journal::Step;
-use crate::base::names::Life;
+use crate::base::names::{Life, Lives};
 use crate::base::rows::{self, Replicated};
 
 /// The most ancestors that are remembered. They must fit into the header of a backup.
@@ -61,6 +61,8 @@ pub(crate) struct OtherLives {
     pub rivals: Vec<Life>,
     /// Those that were replaced, each with the last of its audit records that this site has.
     pub displaced: BTreeMap<Life, u64>,
+    /// How far each of their feeds was merged, and by which life of this site. The last entry counts.
+    pub merged: Option<Vec<(Lives, Vec<u64>)>>,
 }
 
 #[derive(Debug, Default)]

@@ -43,15 +43,25 @@ impl State {
         Ok(())
     }
 
-    /// Remembers where the copy of the accepted life's audit trail ends, before another life replaces it.
+    /// Remembers how much of the accepted life's feeds and audit trail is here, before another life replaces it.
     pub(super) fn note_displaced(&mut self, step: &mut Step) {
         if self.level() >= level::THIRD
             && let Some(partner) = self.partner()
             && let Some(&life) = partner.met.last()
         {
             let received = partner.trail_received;
+            let positions = partner.feeds.map(|feed| feed.received).to_vec();
+            let lives = partner
+                .lives()
+                .filter(|_| positions.iter().any(|at| *at > 0));
             self.cluster.change_other_lives(step, |others| {
                 others.displaced.insert(life, received);
+                if let Some(lives) = lives {
+                    others
+                        .merged
+                        .get_or_insert_default()
+                        .push((lives, positions));
+                }
             });
         }
     }
@@ -68,8 +78,16 @@ impl State {
 
         let others = self.cluster.other_lives();
         let received = others.and_then(|others| others.displaced.get(&life).copied());
+        let positions = others
+            .and_then(|others| others.merged.as_ref())
+            .and_then(|all| all.iter().rfind(|(lives, _)| Some(*lives) == self.lives()))
+            .map(|(_, positions)| positions.clone());
         let partner = self.partner_mut()?;
         partner.trail_received = received.unwrap_or(0);
+        // Otherwise a late shipment would set them, and the current one would seem to leave a gap.
+        for (progress, position) in partner.feeds.iter_mut().zip(positions.unwrap_or_default()) {
+            progress.received = position;
+        }
         // Its idle feeds send nothing, unless this site is new to it.
         for progress in &mut partner.feeds {
             progress.has_reached_head = !partner.is_catching_up;

@@ -10,21 +10,49 @@ const COPY: Life = Life(7);
 fn a_site_that_is_taken_back_loses_nothing() {
     // These seeds have right clocks and no restores.
     for seed in (2..50).step_by(6) {
-        displace_and_take_back(seed).unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
+        run(seed).unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
     }
 }
 
-fn displace_and_take_back(seed: u64) -> Result<()> {
+#[test]
+fn a_shipment_from_before_the_displacement_does_not_stop_the_feed() -> Result<()> {
+    let mut world = at_third_level(2)?;
+    let mut late = Vec::new();
+    for _ in 0..3 {
+        world.spend(1);
+        world.ship(1, Feed::Traffic, usize::MAX, 100);
+        late.append(&mut world.wire);
+        world.settle()?;
+    }
+    displace_and_take_back(&mut world)?;
+    let (at, oldest) = late.remove(0);
+    world.receive(at, oldest)?;
+    world.settle()?;
+    world.check_end()
+}
+
+fn at_third_level(seed: u64) -> Result<World> {
     let mut world = World::new(seed)?;
     for at in 0..2 {
         world.sites[at].state.head.level = level::THIRD;
         world.order(at, Order::Level(level::THIRD));
     }
+    Ok(world)
+}
+
+fn run(seed: u64) -> Result<()> {
+    let mut world = at_third_level(seed)?;
     (0..STEPS / 4).try_for_each(|_| world.step())?;
     if world.off.is_some() {
         world.settle()?;
     }
+    displace_and_take_back(&mut world)?;
+    (0..STEPS / 4).try_for_each(|_| world.step())?;
+    world.settle()?;
+    world.check_end()
+}
 
+fn displace_and_take_back(world: &mut World) -> Result<()> {
     let real = world.sites[0].state.lives().unwrap().to;
     let meet = Order::Meet {
         was: Some(real),
@@ -45,7 +73,5 @@ fn displace_and_take_back(seed: u64) -> Result<()> {
     assert_eq!(world.sites[0].state.rivals(), [COPY]);
 
     assert_eq!(world.order(0, Order::TakeBack(real)), Reply::Done);
-    (0..STEPS / 4).try_for_each(|_| world.step())?;
-    world.settle()?;
-    world.check_end()
+    Ok(())
 }
