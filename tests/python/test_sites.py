@@ -227,8 +227,8 @@ class Together(Sites):
         pair = self.pair()
         clients = [self.client(pair, at) for at in (A, B)]
         with self.fault(cut=True):
-            # Over 3 MiB in all. The turns of each conversation are in different shipments.
-            contexts = [None] * 110
+            # Over 4 MiB in all, so each conversation is spread over shipments.
+            contexts = [None] * 150
             for _ in range(3):
                 for number, context in enumerate(contexts):
                     turn = {**HELLO, "prompt": f"{number} {'river' * 2000}", "context_id": context}

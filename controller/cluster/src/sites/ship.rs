@@ -24,8 +24,9 @@ const COLLECT: Duration = Duration::from_millis(200);
 const RETRY: Duration = Duration::from_millis(100);
 /// Pause after texts or audit records could not be read.
 const READ_AGAIN: Duration = Duration::from_secs(3);
-/// Bytes of rows in a shipment. With the audit records, it must fit into a command.
-const ROW_BYTES: usize = 1 << 20;
+/// Bytes of rows in a shipment, and so in one round trip. They must fit into a command of 4 MiB together with
+/// the audit records, even if compression makes those larger.
+const ROW_BYTES: usize = (4 << 20) - audit::ENVELOPE_BYTES * 9 / 8;
 
 /// A shipment with its texts and audit records, ready to be sent.
 struct Parcel {
