@@ -56,6 +56,9 @@ class Together(Sites):
         self.assertEqual({**copy, "trail": "a"}, original)
         self.assertIn(turn, (self.folder / f"export/{copy['trail']}.jsonl").read_text())
 
+        line = [IZAR, "--socket", self.config(B).with_name("admin.sock"), "sites", "audit", "--first", "999999"]
+        self.assertIn("nothing was checked", subprocess.run(line, capture_output=True, text=True, check=True).stderr)
+
     def test_weights_cross_the_link_when_the_other_site_needs_them(self):
         def has_weights():
             return next(model["here"] for model in self.izar("models list", B)["models"] if model["name"] == "tiny")

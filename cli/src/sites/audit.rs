@@ -85,6 +85,9 @@ pub async fn run(options: Options, common: &Common) -> anyhow::Result<()> {
         .into_values()
         .map(Trail::finish)
         .collect::<Result<_, _>>()?;
+    if trails.is_empty() {
+        eprintln!("warning: no record lies between --first and --last, so nothing was checked");
+    }
     show::print(
         common.json,
         &json!({"trails": trails, "conflicts": conflicts}),
