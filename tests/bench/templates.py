@@ -312,6 +312,8 @@ def theirs(templates, chats):
         last = messages[-1]
         continued = "reasoning_content" if last.get("reasoning_content") and not last["content"] else True
         continued = continued if chat.get("continues") else False
+        if template in with_parts:
+            messages = [{**message, "content": [{"type": "text", "text": message["content"]}]} for message in messages]
         try:
             text = tokenizer.apply_chat_template(
                 messages, tools=chat.get("tools") or None, chat_template=template, tokenize=False,
@@ -333,6 +335,11 @@ def theirs(templates, chats):
         as_text = render(template, chat, messages)
         return as_text if "text" in as_text and '\\"city\\"' not in as_text["text"] else as_object
 
+    # Templates for images drop a content that is not a list of parts.
+    with_parts: set[str] = set()
+    for template in templates:
+        if "Hello" not in render(template, {}, [{"role": "user", "content": "Hello"}]).get("text", "Hello"):
+            with_parts.add(template)
     return [[prompt(template, chat) for chat in chats.values()] for template in templates]
 
 
