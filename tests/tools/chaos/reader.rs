@@ -148,6 +148,7 @@ fn usage(event: &Value) -> Value {
     let mut usage = event["usage"].clone();
     if let Some(usage) = usage.as_object_mut() {
         usage.remove("prompt_tokens_details");
+        usage.retain(|name, _| !name.starts_with("prompt_cache_"));
     }
     if let Some(Value::Object(details)) = usage.get_mut("completion_tokens_details") {
         details.retain(|name, _| !name.ends_with("_prediction_tokens"));
