@@ -14,6 +14,7 @@ import contextlib
 import http.client
 import json
 import os
+import random
 import signal
 import socket
 import statistics
@@ -27,6 +28,7 @@ from typing import Any
 
 STREAM_TOKENS = 128
 BACKLOG_TURNS = 20_000
+DIAL_EVERY_S = 2.25
 
 
 @contextlib.contextmanager
@@ -115,6 +117,9 @@ def measure_sites(programs: Path, generator: Path) -> dict[str, float]:
         turns = ["--requests", BACKLOG_TURNS, "--warmup", 0]
         load(generator, ready, "--endpoint", controller["endpoint"], "--key", pair, *turns)
 
+        # A connection whose handshake began during the cut starts slowly. Without this pause, the time that a build
+        # takes for the load would decide whether that happens in every round or in none.
+        time.sleep(random.uniform(0, DIAL_EVERY_S))
         faults.write_text(json.dumps({"round_trip_ms": 50}))
         until(lambda: partner(controller)["connected"])
         return {"catching up: turns/s": BACKLOG_TURNS / until(has_caught_up)}
