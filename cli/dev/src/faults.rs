@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::ensure;
 use serde::Deserialize;
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, watch};
@@ -49,15 +50,36 @@ pub struct Relay {
 /// Datagrams, and when they arrive.
 type Line = mpsc::Sender<(Instant, Vec<u8>)>;
 
+impl Faults {
+    fn parse(text: &str, sites: &[&str]) -> anyhow::Result<Self> {
+        let faults: Self = serde_json::from_str(text.trim_start_matches('\u{feff}'))?;
+        ensure!(
+            (0.0..=1.0).contains(&faults.loss),
+            "loss is a share from 0 to 1, not {}",
+            faults.loss
+        );
+        let named = [&faults.firewalled, &faults.muted, &faults.off];
+        for site in named.into_iter().flatten() {
+            ensure!(
+                sites.contains(&site.as_str()),
+                "there is no site {site:?}; the sites are {}",
+                sites.join(" and ")
+            );
+        }
+        Ok(faults)
+    }
+}
+
 /// Publishes the file's content whenever it changes. A file from an earlier run is removed.
-pub async fn follow(file: PathBuf, faults: watch::Sender<Faults>) {
+pub async fn follow(file: PathBuf, sites: &[&str], faults: watch::Sender<Faults>) {
     let _ = std::fs::remove_file(&file);
     let mut known = String::new();
     loop {
-        let text = std::fs::read_to_string(&file).unwrap_or_else(|_| "{}".to_owned());
+        let bytes = std::fs::read(&file).unwrap_or_else(|_| "{}".into());
+        let text = String::from_utf8_lossy(&bytes).into_owned();
         // It is empty while a shell writes it.
         if text != known && !text.is_empty() {
-            match serde_json::from_str(&text) {
+            match Faults::parse(&text, sites) {
                 Ok(new) => drop(faults.send_replace(new)),
                 Err(error) => eprintln!("izar dev: ignoring {}: {error}", file.display()),
             }
@@ -132,4 +154,25 @@ fn line(socket: Arc<UdpSocket>, to: SocketAddr) -> Line {
         }
     });
     line
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fault_that_cannot_happen_is_refused() {
+        let parse = |text| Faults::parse(text, &["a", "b"]);
+        assert!(parse("\u{feff}{\"loss\": 1, \"muted\": \"a\", \"off\": \"b\"}").is_ok());
+        for (text, reason) in [
+            (r#"{"loss": 7}"#, "from 0 to 1"),
+            (r#"{"loss": -0.1}"#, "from 0 to 1"),
+            (r#"{"off": "B"}"#, "the sites are a and b"),
+            (r#"{"muted": "c"}"#, "the sites are a and b"),
+            (r#"{"firewalled": ""}"#, "the sites are a and b"),
+        ] {
+            let error = parse(text).unwrap_err().to_string();
+            assert!(error.contains(reason), "{text}: {error}");
+        }
+    }
 }

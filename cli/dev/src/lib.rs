@@ -245,7 +245,8 @@ pub async fn run(options: Options, json: bool) -> anyhow::Result<()> {
 async fn link(layout: &Layout) -> anyhow::Result<watch::Receiver<faults::Faults>> {
     let (publish, faults) = watch::channel(faults::Faults::default());
     if layout.sites.len() > 1 {
-        tokio::spawn(faults::follow(layout.dir.join("faults.json"), publish));
+        let file = layout.dir.join("faults.json");
+        tokio::spawn(faults::follow(file, layout.sites, publish));
     }
     for link in layout
         .controllers
