@@ -124,6 +124,10 @@ class Deployments(Operator):
         self.assertTrue(self.openai().completions.create(model="echo", prompt="a", max_tokens=2).choices[0].text)
         self.assertEqual(self.izar("models deploy echo --no-label --wait")["ready"], 1)
 
+    def test_a_second_value_of_a_label_is_no_alternative(self) -> None:
+        done = self.typed("models deploy echo --label rack=r1 --label rack=r2 --dry-run")
+        self.assertIn('"r2" replaces "r1"', done.stderr)
+
     def test_a_deployment_is_changed_by_its_name_and_keeps_its_revision(self) -> None:
         first = self.izar("models import --echo --name base")["revision"]
         self.assertIn("created deployment prod", self.said("models deploy base --name prod --replicas 0"))

@@ -147,6 +147,7 @@ pub fn idle_seconds(text: &str) -> Result<u32, &'static str> {
 }
 
 pub async fn run(deploy: &Deploy, common: &Common) -> anyhow::Result<()> {
+    warn_of_repeated_labels(&deploy.label);
     if deploy.dry_run {
         return dry_run(deploy, common).await;
     }
@@ -189,6 +190,16 @@ async fn dry_run(deploy: &Deploy, common: &Common) -> anyhow::Result<()> {
         plan.outcome.deployment.name
     );
     Ok(())
+}
+
+fn warn_of_repeated_labels(labels: &[(String, String)]) {
+    for (key, value) in labels {
+        if let Some((_, last)) = labels.iter().rfind(|(other, _)| other == key)
+            && last != value
+        {
+            eprintln!("warning: label {key:?} takes one value; {last:?} replaces {value:?}");
+        }
+    }
 }
 
 /// Warns of a new deployment that may have been meant as a change: its name is mistyped, or was left out.
