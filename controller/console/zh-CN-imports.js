@@ -119,6 +119,8 @@ export const IMPORTS = {
   "it is larger than {0} bytes": "超过 {0} 字节",
   "the model has no file {0}": "模型缺少文件{0}",
   "key {0} is {1}; supported are {2}": "配置项{0}为 {1}，目前支持 {2}",
+  "{0} holds only weights; import the folder that also has config.json and the tokenizer":
+    "{0} 只包含权重，请导入同时含有 config.json 和分词器的目录",
   "{0} is not a usable GGUF model": "{0} 不是可用的 GGUF 模型",
   "{0} is not a usable part of a checkpoint": "{0} 不是可用的权重分片",
   "{0} has no usable tokenizer or chat template": "{0} 没有可用的分词器或对话模板",

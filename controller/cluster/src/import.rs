@@ -57,6 +57,8 @@ pub enum Error {
     ChecksumOfMany(PathBuf),
     #[error("{} is a folder, whose tokenizer.json says how text is split: --pre-tokenizer is for GGUF files", .0.display())]
     PreTokenizerOfFolder(PathBuf),
+    #[error("{} holds only weights; import the folder that also has config.json and the tokenizer", .0.display())]
+    OnlyWeights(PathBuf),
     #[error("{} is not a usable GGUF model", path.display())]
     Gguf { path: PathBuf, source: gguf::Error },
     #[error("{} is not a usable part of a checkpoint", path.display())]
@@ -201,9 +203,13 @@ fn import_gguf(
             found,
         });
     }
-    let wrong = |source| Error::Gguf {
-        path: path.to_owned(),
-        source,
+    let is_safetensors = path.extension().is_some_and(|end| end == "safetensors");
+    let wrong = |source| match source {
+        gguf::Error::NotGguf if is_safetensors => Error::OnlyWeights(path.to_owned()),
+        source => Error::Gguf {
+            path: path.to_owned(),
+            source,
+        },
     };
     let parts = gguf::parts(path).map_err(wrong)?;
     if found.is_some() && parts.len() > 1 {

@@ -352,6 +352,7 @@ fn other_paths_and_names_are_refused() {
     };
     check(&case.file("nothing.gguf"), "tiny", "cannot read");
     check(&case.file("config.json"), "tiny", "not a GGUF file");
+    check(&case.file("model.safetensors"), "tiny", "import the folder");
     check(&case.file("config.json"), "No Name", "No Name");
 }
 
