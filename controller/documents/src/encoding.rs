@@ -5,6 +5,7 @@
 //! often cut a field in the middle of one. And they need more text than a short list has.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use chardetng::{EncodingDetector, Iso2022JpDetection, Utf8Detection};
 use encoding_rs::{
@@ -104,6 +105,7 @@ pub fn decode_declared(file: &[u8], label: Option<&str>) -> Result<Decoded, Erro
         None => match utf16(file) {
             Some(encoding) => Decoded::of(encoding, file),
             None if is_mostly_utf8(file) && !is_gbk_by_chance(file) => Decoded::of(UTF_8, file),
+            None if is_noise(file) => return Err(Error::Binary),
             None => legacy(file, declared),
         },
     };
@@ -172,6 +174,15 @@ fn is_gbk_by_chance(file: &[u8]) -> bool {
     (4..=2 * SHORT_CHARS).contains(&wide.len())
         && share(as_utf8.chars(), is_rare) >= 0.5
         && Decoded::of(GBK, file).undecodable == 0
+}
+
+/// Short encrypted or compressed data may have no zero byte, but a tenth of it are control characters of
+/// all kinds. Exports use only a few kinds, as separators.
+fn is_noise(file: &[u8]) -> bool {
+    let sample = &file[..file.len().min(SAMPLE_BYTES)];
+    let is_control = |byte: &&u8| matches!(byte, 0x01..=0x08 | 0x0e..=0x1f);
+    let controls = || sample.iter().filter(is_control);
+    controls().count() > sample.len() / 25 && controls().collect::<BTreeSet<_>>().len() > 8
 }
 
 /// Decodes a file in a code page. It may have been joined with one in UTF-8.
@@ -297,6 +308,7 @@ mod tests {
             (GBK, "藥品,劑量\n嗎啡,5毫克\n"),
             (SHIFT_JIS, "この薬は食後に飲んでください。"),
             (EUC_KR, "이 약은 식사 후에 하루 두 번 복용하십시오."),
+            (GBK, "药品\x01剂量\x02用法\x03备注\x1e"),
             (WINDOWS_1252, "50 µg at 37 °C"),
             (WINDOWS_1252, "Die Größe der Tablette ändert sich."),
             (encoding_rs::WINDOWS_1251, "Принимать после еды два раза."),
@@ -359,6 +371,7 @@ mod tests {
             let mut random = StdRng::seed_from_u64(seed);
             let noise: Vec<u8> = (0..4000).map(|_| random.random()).collect();
             assert_eq!(decode(&noise), Err(Error::Binary), "seed {seed}");
+            assert_eq!(decode(&noise[..300]), Err(Error::Binary), "seed {seed}");
 
             let rest = &chars[random.random_range(0..40)..];
             let excerpt: String = rest[..random.random_range(6..60)].iter().collect();
