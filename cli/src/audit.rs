@@ -13,6 +13,7 @@ use izar_admin_types::audit::{
 };
 use izar_client::admin::escape;
 use izar_common::blob;
+use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, HoldId, TenantId};
 use izar_terminal::sheet;
 use serde_json::{Value, json};
@@ -194,6 +195,7 @@ pub async fn run(mut command: Command, common: &Common) -> anyhow::Result<()> {
             let before = Kind::HOLD.list(&common.admin()).await;
             let hold: LegalHold = common.admin().put(&path, &body).await?;
             before.warn_if_similar(name.as_str());
+            warn_if_narrow(&hold, before.find(name.as_str()));
             show::print(common.json, &hold, |hold| {
                 before.outcome(name.as_str(), hold) + &holds(std::slice::from_ref(hold))
             })
@@ -399,6 +401,24 @@ fn csv_row(entry: Entry) -> Vec<String> {
         entry.summary,
         entry.record.get().to_owned(),
     ]
+}
+
+/// `before` is the hold that had the same name.
+fn warn_if_narrow(hold: &LegalHold, before: Option<&Value>) {
+    let (name, since) = (&hold.name, show::time(hold.since_ms));
+    let before_ms = before.and_then(|before| before["since_ms"].as_u64());
+    if let Some(before_ms) = before_ms.filter(|ms| *ms < hold.since_ms) {
+        let kept = match before_ms {
+            0 => "all records".to_owned(),
+            ms => format!("the records since {}", show::time(ms)),
+        };
+        eprintln!(
+            "warning: legal hold {name} kept {kept}; those before {since} UTC may now expire. Give each case a hold of its own"
+        );
+    }
+    if hold.since_ms > wall_ms() {
+        eprintln!("warning: {since} UTC is in the future, so the hold keeps no existing record");
+    }
 }
 
 fn holds(holds: &[LegalHold]) -> String {

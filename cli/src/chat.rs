@@ -194,6 +194,13 @@ impl Target {
     }
 }
 
+/// After a failed `IZAR_KEY=$(…)`, the test of a new key would seem to pass.
+fn warn_of_empty_key() {
+    if std::env::var_os("IZAR_KEY").is_some_and(|key| key.is_empty()) {
+        eprintln!("warning: IZAR_KEY is empty, so the key of izar dev is used");
+    }
+}
+
 impl Access {
     /// Returns the endpoints and the key. Flags take precedence over environment variables, and
     /// these over the ready file.
@@ -225,7 +232,7 @@ impl Access {
             .clone()
             .or_else(|| common.key.clone())
             .or_else(|| variable("IZAR_KEY"))
-            .or_else(|| from_file(|r| r.key.clone()))
+            .or_else(|| from_file(|r| r.key.clone()).inspect(|_| warn_of_empty_key()))
             .context("no key: use --key, IZAR_KEY or --ready-file")?;
         let ca = self
             .ca

@@ -360,6 +360,7 @@ async fn inspect(admin: &Admin, path: PathBuf, json: bool) -> anyhow::Result<()>
     use std::os::unix::process::CommandExt;
     let program = programs::beside("izar-agent")?;
     let mut command = std::process::Command::new(&program);
+    let path = izar_hub::gguf_in(&path).unwrap_or(path);
     command.arg("inspect").arg(path);
     // Without a cluster, the summary does not say where the model fits.
     let fleet: Value = admin.get("/v1/agents?stale=true").await.unwrap_or_default();

@@ -113,6 +113,7 @@ class Documents(Life):
         for condition, warns in (("patient=1", 0), ("patient!=1", 0), ("pateint!=1", 1), ("patient\uff01=1", 1)):
             said = self.command("knowledge", "search", "slips", "take", "--where", condition)
             self.assertEqual(said.count("no document has the attribute"), warns, condition)
+        self.assertIn("a space", self.command("knowledge", "search", "slips", "take", "--where", "patient != 1"))
         for value, slip in (("\uff11", "full-width"), ("1 ", "a space"), ("1\uff0c科室=内科", "another KEY=VALUE")):
             self.assertIn(slip, self.command("knowledge", "set", "slips", "letter.md", f"patient={value}"))
 

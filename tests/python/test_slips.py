@@ -1,8 +1,11 @@
 """An operator's small mistakes are noticed, and an order to deploy can be tried first."""
 
 import json
+import os
+import shutil
 import time
 from typing import Any
+from unittest import mock
 
 import test_command_line
 from cluster import ROOT, until
@@ -34,6 +37,27 @@ class Names(Operator):
             self.assertIn(f"changed {noun} risk\n", self.said(f"{command} risk {second}"))
             self.assertIn(f"created {noun} rsik\n", self.said(f"{command} rsik {first}", "did you mean risk"))
             self.said(f"{command} rsik {second}")
+
+    def test_a_hold_that_shrinks_or_keeps_nothing_is_noticed(self) -> None:
+        for since, warning in (
+            ("", ""),
+            ("--since 2020-06-01", "kept all records; those before 2020-06-01"),
+            ("--since 2020-01-01", ""),
+            ("--since 2099-01-01", "(?s)kept the records since 2020-01-01.*in the future"),
+        ):
+            self.said(f"audit hold inquiry --reason a {since}", warning)
+        self.izar("audit release inquiry")
+
+    def test_inspect_and_import_find_the_same_file_in_a_folder(self) -> None:
+        folder = self.folder / "downloads"
+        folder.mkdir()
+        file = shutil.copy(GOLDEN / "quantized/k-quants/model.gguf", folder)
+        self.assertEqual(self.izar(f"models inspect {folder}"), self.izar(f"models inspect {file}"))
+        self.assertIn(f"importing {file}", self.typed(f"models import {folder} --name stray").stderr)
+
+    def test_an_empty_key_is_noticed(self) -> None:
+        with mock.patch.dict(os.environ, IZAR_KEY=""):
+            self.said(f"chat --ready-file {self.folder}/ready.json --model echo --once hi", "IZAR_KEY is empty")
 
     def test_a_replaced_word_list_and_a_moved_alias_are_reported(self) -> None:
         file = self.folder / "words.txt"

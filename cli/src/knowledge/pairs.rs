@@ -25,7 +25,8 @@ impl Only {
             // A key that may only search cannot list the documents.
             if !is_used(api, store, key, value).await.unwrap_or(true) {
                 let shown = printable::line(&format!("{key}={value}"));
-                eprintln!("izar: warning: no document has the attribute {shown}");
+                let why = slip(key, value).map_or(String::new(), |slip| format!("; it has {slip}"));
+                eprintln!("izar: warning: no document has the attribute {shown}{why}");
             }
         }
         let one = |(key, value): &(String, String)| match key.strip_suffix('!') {

@@ -64,6 +64,11 @@ pub struct Import {
 }
 
 pub async fn run(import: &Import, common: &Common) -> anyhow::Result<()> {
+    let local = import.path.as_deref().filter(|_| common.url().is_none());
+    if let Some(file) = local.and_then(izar_hub::gguf_in) {
+        let file = crate::printable::line(&file.to_string_lossy());
+        eprintln!("importing {file}, the only model directly in this folder");
+    }
     register(
         &common.admin(),
         &import_body(import, common.url().is_some())?,
