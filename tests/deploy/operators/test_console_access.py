@@ -5,6 +5,7 @@ import re
 import tarfile
 
 from browser import Single, expect
+from cluster import until
 
 COMMON = "overview models routes agents gpus alerts requests".split()
 COMMON += "projects keys usage guards providers own chat documents".split()
@@ -39,6 +40,8 @@ def pages(user):
 class Roles(Single):
     def test_each_role_sees_only_what_it_may_do(self):
         self.izar("keys create --pending")
+        # The overview is sampled every two seconds, so that of a new cluster can still be empty.
+        until(lambda: self.admin("GET", "overview").json()["agents"]["rows"])
         for role in PAGES:
             user = self.user(self.izar(f"keys create --roles {role}"))
             self.assertCountEqual(pages(user), COMMON + PAGES[role])
