@@ -142,6 +142,20 @@ impl Catalog {
             .get(revision)
             .cloned()
     }
+
+    /// Whether the text of a revision is loaded, or why not. A loaded text outlasts the loss of its file.
+    pub fn text_part(&self, revision: &Hash) -> Part {
+        if self.text(revision).is_some() {
+            return Part::Here;
+        }
+        let parts = self
+            .0
+            .text_parts
+            .read()
+            .expect("no panic while parts are held");
+        parts.get(revision).cloned().unwrap_or(Part::Missing)
+    }
+
     /// What this controller has of each registered model, for operators.
     pub fn holdings(&self) -> BTreeMap<Hash, Holding> {
         let files = self

@@ -58,7 +58,7 @@ impl Health {
             &config,
             &fleet,
             &leadership,
-            ready::has_text(&self.catalog),
+            |revision| self.catalog.text_part(revision),
             wall_ms(),
         );
         // A load balancer must keep sending the requests that a hosted model takes while no replica is ready.

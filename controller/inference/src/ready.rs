@@ -1,6 +1,6 @@
 //! Whether this controller can answer requests, and what is missing if not: for `/readyz`.
 
-use izar_cluster::catalog::Catalog;
+use izar_cluster::catalog::Part;
 use izar_consensus::raft::Leadership;
 use izar_scheduler::fleet::Fleet;
 use izar_scheduler::prefixes::Prefixes;
@@ -60,13 +60,13 @@ impl Readiness {
     }
 }
 
-/// Asks the scheduler about every deployment. `has_text`: whether this controller has the tokenizer
+/// Asks the scheduler about every deployment. `text`: whether this controller has the tokenizer
 /// of a revision.
 pub fn readiness(
     config: &Config,
     fleet: &Fleet,
     leadership: &Leadership,
-    has_text: impl Fn(&izar_common::id::Hash) -> bool,
+    text: impl Fn(&izar_common::id::Hash) -> Part,
     now_ms: u64,
 ) -> Readiness {
     let (mut deployments, mut reasons) = (Vec::new(), Vec::new());
@@ -78,11 +78,8 @@ pub fn readiness(
     }
     for deployment in config.deployments.values() {
         let revision = routing::revision(fleet, config, deployment);
-        if !has_text(&revision) {
-            reasons.push(format!(
-                "this controller has not received the tokenizer of {} yet",
-                deployment.id
-            ));
+        if let Some(reason) = lack_of_text(deployment.id.as_str(), text(&revision)) {
+            reasons.push(reason);
             continue;
         }
         let required = routing::Requirements::any(&deployment.id, revision, now_ms);
@@ -129,9 +126,15 @@ pub fn has_settled(config: &Config, readiness: &Readiness, leadership: &Leadersh
     config.plan.workers.is_empty() || (leadership.leader.is_some() && planned.all(ready))
 }
 
-/// Looks tokenizers up in the catalog, for [`readiness`].
-pub fn has_text(catalog: &Catalog) -> impl Fn(&izar_common::id::Hash) -> bool + '_ {
-    |revision| catalog.text(revision).is_some()
+fn lack_of_text(deployment: &str, text: Part) -> Option<String> {
+    let cause = match text {
+        Part::Here => return None,
+        Part::Missing => String::new(),
+        Part::Failed(reason) => format!(": {reason}"),
+    };
+    Some(format!(
+        "this controller has not received the tokenizer of {deployment} yet{cause}"
+    ))
 }
 
 #[cfg(test)]
@@ -156,7 +159,7 @@ mod tests {
         let settled = |fleet: &Fleet, leadership: &Leadership| {
             has_settled(
                 &planned,
-                &readiness(&planned, fleet, leadership, |_| true, 0),
+                &readiness(&planned, fleet, leadership, |_| Part::Here, 0),
                 leadership,
             )
         };
@@ -168,7 +171,7 @@ mod tests {
         );
         assert!(!settled(&connected, &Leadership::default()));
         let none = Config::default();
-        let readiness = readiness(&none, &Fleet::default(), &led(), |_| true, 0);
+        let readiness = readiness(&none, &Fleet::default(), &led(), |_| Part::Here, 0);
         assert!(
             has_settled(&none, &readiness, &Leadership::default()),
             "without a plan, there is nothing to wait for"
@@ -176,15 +179,28 @@ mod tests {
     }
 
     #[test]
+    fn a_tokenizer_that_cannot_be_fetched_is_named_with_the_cause() {
+        let config = izar_scheduler::fixture::config("m 1", "m.0@a1");
+        let fleet = izar_scheduler::fixture::fleet("a1 m.0 ready 0 0 0", 0);
+        let failed = Part::Failed("the disk is full".to_owned());
+        let readiness = readiness(&config, &fleet, &led(), |_| failed.clone(), 0);
+        assert!(!readiness.ready);
+        assert_eq!(
+            readiness.reasons,
+            ["this controller has not received the tokenizer of m yet: the disk is full"]
+        );
+    }
+
+    #[test]
     fn a_cluster_without_a_model_or_a_leader_is_not_ready_and_says_why() {
         let (config, fleet) = (Config::default(), Fleet::default());
-        let readiness = readiness(&config, &fleet, &Leadership::default(), |_| true, 0);
+        let readiness = readiness(&config, &fleet, &Leadership::default(), |_| Part::Here, 0);
         assert!(!readiness.ready);
         assert_eq!(
             readiness.reasons,
             ["no leader is known", "no model is deployed"]
         );
-        assert!(!super::readiness(&config, &fleet, &led(), |_| true, 0).ready);
+        assert!(!super::readiness(&config, &fleet, &led(), |_| Part::Here, 0).ready);
         let well = Readiness {
             ready: true,
             available: true,
