@@ -43,6 +43,18 @@ class UserFiles(Cluster):
         hits = stores.search(stores.list().data[0].id, query="过敏", ranking_options=by_words)
         self.assertEqual([hit.content[0].text for hit in hits], ["Diet\n過敏"])
 
+    def test_a_replacement_that_duplicates_another_document_is_noted(self):
+        for name, text in {"old.md": "5 mg", "new.md": "10 mg", "renamed.md": "5 mg"}.items():
+            (self.folder / name).write_text(text)
+        self.knowledge("create", "doses")
+        self.knowledge("add", "doses", self.folder / "old.md", self.folder / "new.md")
+
+        renamed = self.knowledge("replace", "doses", "old.md", self.folder / "renamed.md")
+        self.assertIn("replaced", renamed.stdout)
+        self.assertNotIn("duplicate", renamed.stderr)
+        corrected = self.knowledge("replace", "doses", "renamed.md", self.folder / "new.md")
+        self.assertIn("new.md is a duplicate of new.md (file", corrected.stderr)
+
     def test_a_typed_word_list_blocks_its_terms_and_its_doubtful_lines_are_named(self):
         typed = "【机密】 block\r\n并购方案，夜莺计划 # 新增\r\n内幕 老鼠仓\r\n"
         strict = "[机密] block\n并购方案\n夜莺计划\n内幕 老鼠仓\n"

@@ -113,10 +113,7 @@ impl Target<'_> {
             }
         }
 
-        let copies = self
-            .similar(&format!("&file_sha256={}", blob::hash(&content)))
-            .await?;
-        let copy = self.find_copy(copies, &content).await?;
+        let copy = self.duplicate(&content, None).await?;
         let mut namesakes = self.similar(&list::named(&name)).await?;
         namesakes.retain(|document| is_namesake(document) && document["status"] != "failed");
         let document = self.upload(&name, &content, None).await?;
@@ -126,11 +123,7 @@ impl Target<'_> {
             );
         }
         if let Some(copy) = copy {
-            let other = printable::line(&text(&copy["filename"]));
-            eprintln!(
-                "izar: note: {shown} is a duplicate of {other} ({})",
-                text(&copy["id"])
-            );
+            note_duplicate(shown, &copy);
         } else if let Some(other) = namesakes.first() {
             eprintln!(
                 "izar: note: {shown} does not replace {}, which has the same name; `--replace` would",
@@ -200,7 +193,11 @@ impl Target<'_> {
         {
             return self.keep(same).await;
         }
+        let copy = self.duplicate(content, Some(&old)).await?;
         let document = self.upload(name, content, Some(&old)).await?;
+        if let Some(copy) = copy {
+            note_duplicate(&printable::line(name), &copy);
+        }
         if matches!(self.options.replaces, Replaces::Namesake)
             && old["attributes"].is_object()
             && old["attributes"] != self.options.attributes
@@ -218,6 +215,18 @@ impl Target<'_> {
             );
         }
         Ok(("replaced", document))
+    }
+
+    /// A document with this content, other than the one that is being replaced.
+    async fn duplicate(
+        &self,
+        content: &[u8],
+        old: Option<&Value>,
+    ) -> anyhow::Result<Option<Value>> {
+        let filter = format!("&file_sha256={}", blob::hash(content));
+        let mut copies = self.similar(&filter).await?;
+        copies.retain(|copy| old.is_none_or(|old| old["id"] != copy["id"]));
+        self.find_copy(copies, content).await
     }
 
     /// The newest documents that pass a filter.
@@ -289,6 +298,12 @@ impl Target<'_> {
         );
         Ok(document)
     }
+}
+
+fn note_duplicate(shown: &str, copy: &Value) {
+    let other = printable::line(&text(&copy["filename"]));
+    let id = text(&copy["id"]);
+    eprintln!("izar: note: {shown} is a duplicate of {other} ({id})");
 }
 
 fn lifetime_of(document: &Value) -> Option<u64> {
