@@ -120,7 +120,7 @@ class Reader(unittest.TestCase):
 
     def check(self, step: Step) -> None:
         code = self.localize(step.code)
-        self.assertNotRegex(code, r"https?://(?!127\.0\.0\.1|localhost)", "add this host to `names`")
+        self.assertNotRegex(code, r"https?://(?!127\.0\.0\.1|localhost|198\.18\.)", "add this host to `names`")
         shown = "…" if step.output is None else self.localize(step.output, keep=SECRET)
         limit = time.monotonic() + (SETTLE_S if READS.match(code) else 0)
         while True:

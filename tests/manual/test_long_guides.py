@@ -17,15 +17,6 @@ from reader import CHAT, COMMAND_S, LAST_REQUEST, ROOT, Reader, free_ports
 from testbed import Testbed
 
 GOLDEN = ROOT / "tests/golden"
-# In place of the library: it finds one name. test_guard_services.py runs the example with the real model.
-TRANSFORMERS = """
-import re
-def pipeline(*arguments, **options):
-    return lambda text: [
-        {"entity_group": "PER", "score": 1, "start": name.start(), "end": name.end()}
-        for name in re.finditer("Marie Curie", text)
-    ]
-"""
 LM_EVAL = ("lm-eval[api]==0.4.13", "datasets==5.2.0", "transformers==5.27.1")
 # In place of arc_easy, which lm_eval would download.
 TASK = {
@@ -157,14 +148,18 @@ class Services(Reader):
     def test_guards(self):
         self.start()
         self.open("guards")
-        self.leave_out("pip install")
-        self.save("transformers.py", TRANSFORMERS)
+        # test_guard_services.py uses this folder too, because the packages take gigabytes.
+        tools = ROOT / "target/name-guard"
+        subprocess.run([sys.executable, "-m", "venv", tools], check=True)
+        self.names["pip install"] = f"HOME={Path.home()} pip install"
+        self.do(f". {tools}/bin/activate")
+        self.follow(until="name_guard.py")
         (example,) = self.take(until="izar guards")
-        self.background(f"env PYTHONPATH=. {example.code} --port 0 > guard.out")
-        self.wait_for("grep listening guard.out")
+        self.background(f"{example.code} --port 0 > guard.out")
+        self.wait_for("grep listening guard.out", COMMAND_S)
         self.assertIsNotNone(forms.match(example.output, self.do("cat guard.out")))
         self.names["http://127.0.0.1:8095"] = self.do("cat guard.out").split()[-1]
-        self.configure(self.block("[guards"))
+        self.configure(self.block("[guards") + "timeout_ms = 120000")
         self.follow()
 
     def test_object_store(self):

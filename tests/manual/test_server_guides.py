@@ -1,23 +1,27 @@
 """Follows the guides that need systemd or Ansible: `.ci/run bare-metal`. Needs root.
 
-One container, c1, is controller and agent, and another is the control node. The tests cannot run side by side.
+The servers and the control node are containers with fixed names, so the tests cannot run side by side.
 """
 
 import os
 import platform
 import re
 import shlex
+import sys
 
 import engine
 import image
 import pytest
-from reader import CHAT, PROGRAMS, ROOT, SETTLE_S, Reader
-from servers import CLUSTER, CONTROL, SUBNETS, Servers, address, name, until
+from reader import CHAT, PROGRAMS, ROOT, SECRET, SETTLE_S, Reader
+from servers import CLUSTER, CONTROL, CONTROLLERS, SUBNETS, Servers, address, name, until
 from steps import Step, blocks
 
 pytestmark = pytest.mark.timeout(7200)
 
 NETWORK = f"{SUBNETS[CLUSTER]}.0/24"
+NETWORKS = f"vars:\n    controller_networks: [{NETWORK}]\n    agent_networks: [{NETWORK}]"
+SHARED_ADDRESS = f"{SUBNETS[CLUSTER]}.100"
+BUILD = f"{ROOT}/ansible/release/build --bin {PROGRAMS} --out ."
 # Keeps variables, the umask and the working directory for the next command on that machine.
 SESSION = """
 set -ae -o pipefail; cd; touch .session; . ./.session
@@ -37,20 +41,16 @@ class OnServers(Reader):
     def setUp(self):
         super().setUp()
         engine.ensure()
-        self.servers = self.enterContext(Servers(image.ensure(), self.folder))
-        self.servers.start(["c1"])
-        self.names = dict.fromkeys(("10.0.0.11", "10.0.0.21", "10.0.0.31"), address("c1"))
-        self.names["x86_64"] = platform.machine()
-
         # The release is built on this machine, in the folder that the control node sees as /srv/site.
         self.node = None
         self.variables = dict(os.environ, PWD=str(self.folder))
-        self.open("bare-metal")
-        self.build = f"{ROOT}/ansible/release/build --bin {PROGRAMS} --out ."
-        self.names |= {"-C release": "-C release -N ''", "ansible/release/build": self.build}
-        self.follow(until="cd /etc/izar-deploy")
-        (self.archive,) = self.folder.glob("izar-*.tar.gz")
-        self.node = CONTROL
+        self.names = {"-C release": "-C release -N ''", "ansible/release/build": BUILD}
+
+    def start_servers(self, base, nodes):
+        self.servers = self.enterContext(Servers(base, self.folder))
+        self.servers.start(nodes)
+        self.servers.sh(CONTROL, "install -D -m 600 /srv/site/ssh-key ~/.ssh/id_ed25519")
+        self.servers.sh(CONTROL, "ln -s /srv/site/known_hosts ~/.ssh")
 
     def shell(self, command):
         if not self.node:
@@ -60,6 +60,20 @@ class OnServers(Reader):
 
     def write(self, file, text):
         self.do(f"install -D -m 644 <(echo {shlex.quote(text)}) {file}")
+
+
+class OnOneServer(OnServers):
+    """c1 is controller and agent."""
+
+    def setUp(self):
+        super().setUp()
+        self.start_servers(image.ensure(), ["c1"])
+        self.names |= dict.fromkeys(("10.0.0.11", "10.0.0.21", "10.0.0.31"), address("c1"))
+        self.names["x86_64"] = platform.machine()
+        self.open("bare-metal")
+        self.follow(until="cd /etc/izar-deploy")
+        (self.archive,) = self.folder.glob("izar-*.tar.gz")
+        self.node = CONTROL
 
     def on_server(self, command):
         return self.servers.sh("c1", command)
@@ -75,7 +89,7 @@ class OnServers(Reader):
         until("an answer", lambda: self.on_server(chat), SETTLE_S)
 
 
-class ByHand(OnServers):
+class ByHand(OnOneServer):
     def test_a_site_is_installed_and_operated(self):
         self.steps = []
         self.open("systemd")
@@ -167,7 +181,7 @@ class ByHand(OnServers):
         self.wait_for_answer()
 
 
-class WithAnsible(OnServers):
+class WithAnsible(OnOneServer):
     def test_a_site_is_installed_and_operated(self):
         self.install()
         self.replace_pepper()
@@ -177,7 +191,6 @@ class WithAnsible(OnServers):
 
     def install(self):
         self.on_server(f"{DEPLOY_USER}groupadd prometheus")
-        self.do("install -D -m 600 /srv/site/ssh-key .ssh/id_ed25519 && cp /srv/site/known_hosts .ssh")
         self.do("mkdir /etc/izar-deploy && cp /srv/site/*.tar.gz* /etc/izar-deploy")
         self.names["ssh-ed25519 AAAA..."] = self.do("cat /srv/site/release-key.pub")
         self.write("/etc/izar-deploy/allowed_signers", self.block("namespaces="))
@@ -186,8 +199,7 @@ class WithAnsible(OnServers):
 
         self.names |= {"a1:": "c1:", "mon:": "c1:"}
         inventory = re.sub(r".* (c2|c3|a2|gpu_expected):.*\n", "", self.block("cluster_id"))
-        networks = f"vars:\n    controller_networks: [{NETWORK}]\n    agent_networks: [{NETWORK}]"
-        self.write("/etc/izar-deploy/hosts.yml", inventory.replace("vars:", networks, 1))
+        self.write("/etc/izar-deploy/hosts.yml", inventory.replace("vars:", NETWORKS, 1))
         self.follow(until="izar status")
         self.assertRegex(self.printed, r"c1 .* unreachable=0 +failed=0")
 
@@ -239,7 +251,7 @@ class WithAnsible(OnServers):
     def upgrade(self):
         """The new release has the same programs."""
         self.node = None
-        self.do(f"{self.build} --key release-key --version 99.0.0")
+        self.do(f"{BUILD} --key release-key --version 99.0.0")
         self.node = CONTROL
         self.do("cd /etc/izar-deploy && cp /srv/site/izar-99* . && tar -xzf izar-99*.tar.gz && cd izar-99*/ansible")
         self.open("upgrading")
@@ -257,3 +269,86 @@ class WithAnsible(OnServers):
         self.check(release)
         until("the end of the hold", lambda: "HELD" not in self.on_server("izar level"))
         self.wait_for_answer()
+
+
+class WithThreeControllers(OnServers):
+    """The agent has no card. The suite `gpu-servers` installs one that has a simulated card."""
+
+    def test_a_site_keeps_its_address_while_a_lost_controller_is_replaced(self):
+        packages = "apt-get update && apt-get install -y --no-install-recommends curl keepalived"
+        recipe = f"FROM {image.ensure()}\nRUN {packages}"
+        self.start_servers(engine.docker("build", "--quiet", "-", input=recipe), [*CONTROLLERS, "a1"])
+        self.open("gpu-setup")
+        self.download()
+        self.install()
+        self.serve()
+        self.share_address()
+        self.replace_controller()
+
+    def download(self):
+        (self.folder / "ansible").symlink_to(ROOT / "ansible")
+        self.names |= {"pip download": f"{sys.executable} -m pip download", "target/release": str(PROGRAMS)}
+        self.names["deepseek-ai/DeepSeek-R1-Distill-Qwen-32B"] = "HuggingFaceTB/SmolLM2-135M-Instruct"
+        self.follow(until="cd /etc/izar-deploy")
+        files = "ansible/roles/gpu/files"
+        self.do(f"python3 {files}/wheels.py find {files}/cuda-12.2.txt carry/cuda $(uname -m)")
+        engine.docker("cp", self.folder / "carry", f"{name(CONTROL)}:/etc/izar-deploy")
+        engine.docker("cp", self.folder / "r1", f"{name('c1')}:/srv/r1")
+        engine.docker("cp", ROOT / "tests/golden/deepseek-v3", f"{name('c1')}:/srv/r1-full")
+
+    def install(self):
+        self.node = CONTROL
+        inventory = self.do("sed '/gpu_expected/d; /a2:/,$d' /etc/izar-deploy/hosts.yml")
+        inventory = inventory.replace("192.0.2", SUBNETS[CLUSTER]).replace("izar.example.org", SHARED_ADDRESS)
+        variables = f"{NETWORKS}\n    controller_api_address: 0.0.0.0"
+        self.write("/etc/izar-deploy/hosts.yml", inventory.replace("vars:", variables, 1))
+        self.follow(until="models import")
+
+    def serve(self):
+        self.node = "c1"
+        self.names |= {f"--device cuda --split {cards}": "--max-context 64" for cards in ("auto", 8)}
+        self.follow(until="keys create")
+        self.assertIn(self.quoted("r1 serves"), self.printed)
+        self.follow(until="curl")
+        self.names |= {"KEY": self.names[SECRET], "ADDRESS": address("c1")}
+        self.chat = self.localize(self.steps[0].code) + " --fail --max-time 60"
+        self.follow(until="r1-full")
+        self.assertIn('"role":"assistant"', self.printed)
+        self.follow()
+
+    def share_address(self):
+        self.open("load-balancing")
+        self.keep_only("install")
+        (copy_ca,) = self.take(until=None)
+        self.names["10.0.0.100"] = SHARED_ADDRESS
+        # The first one gets the address, and keeps it.
+        for node in ("c2", "c1", "c3"):
+            self.node = node
+            order = [node, *CONTROLLERS.keys() - {node}]
+            self.names |= {f"10.0.0.{number}": address(peer) for number, peer in enumerate(order, 11)}
+            self.names["priority 101"] = f"priority 10{node[1]}"
+            self.check(copy_ca)
+            self.write("/etc/keepalived/keepalived.conf", self.block("vrrp_instance"))
+            self.do("systemctl restart keepalived")
+            until("c2 has the address", lambda: self.holders() == ["c2"])
+        self.ask(SHARED_ADDRESS)
+
+    def replace_controller(self):
+        self.servers.replace("c2")
+        self.ask(SHARED_ADDRESS)
+        self.node = CONTROL
+        self.open("operating")
+        self.keep_only("ansible-playbook")
+        self.follow()
+        self.ask(address("c2"))
+
+        # There is a majority only if the new one votes. This time only /readyz shows keepalived the failure.
+        (holder,) = self.holders()
+        self.servers.sh(holder, "systemctl stop izar-controller.socket izar-controller.service")
+        self.ask(SHARED_ADDRESS)
+
+    def holders(self):
+        return [node for node in CONTROLLERS if SHARED_ADDRESS in self.servers.sh(node, "ip address")]
+
+    def ask(self, host):
+        until(f"an answer at {host}", lambda: self.servers.sh("a1", self.chat.replace(address("c1"), host)), SETTLE_S)

@@ -13,8 +13,6 @@ from steps import Step, blocks, steps
 DOCS = ROOT / "docs"
 REFERENCE = DOCS / "reference/commands.md"
 PAGES = sorted({*ROOT.glob("README*.md"), *DOCS.rglob("*.md")} - {REFERENCE})
-# The suite `gpu-servers` takes similar steps with its own script, and a simulated card.
-NEEDS_CARDS = {"gpu-setup"}
 # Their commands are tests and benchmarks.
 NO_GUIDES = {"performance", "sizing", "testing"}
 
@@ -25,7 +23,7 @@ class Commands(unittest.TestCase):
         tests = "".join(file.read_text() for file in files)
         followed = set(re.findall(r'self\.open\("(.*?)"\)', tests))
         with_steps = {page.stem for page in DOCS.glob("*.md") if steps(page)}
-        self.assertEqual(with_steps - followed, NEEDS_CARDS | NO_GUIDES)
+        self.assertEqual(with_steps - followed, NO_GUIDES)
 
     def test_chinese_pages_have_the_same_commands_and_output(self):
         pairs = [(page, DOCS / page.relative_to(DOCS / "zh-CN")) for page in DOCS.glob("zh-CN/**/*.md")]

@@ -91,6 +91,8 @@ class Servers:
         docker(
             *("run", "--detach", "--name", name(node), "--hostname", node, "--stop-signal", "SIGRTMIN+3"),
             *("--cap-add", "SYS_ADMIN", "--cap-add", "SYS_PTRACE", "--security-opt", "seccomp=unconfined"),
+            # For keepalived, which adds an address to its server.
+            *("--cap-add", "NET_ADMIN"),
             *("--security-opt", "apparmor=unconfined", "--tmpfs", "/run:exec", "--tmpfs", "/run/lock"),
             *("--cgroupns=host", "--volume", "/sys/fs/cgroup:/sys/fs/cgroup:rw", *mounts),
             *("--network", CLUSTER, "--ip", address(node), self.control_image if node == CONTROL else self.image),
