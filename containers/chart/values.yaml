@@ -1,4 +1,4 @@
-# See docs/containers.md.
+# See docs/kubernetes.md.
 
 # Built from containers/Dockerfile and pushed to your registry. With GPUs, build the target `cuda`.
 image: izar:cpu

@@ -6,7 +6,6 @@ import sys
 import tempfile
 
 import boto3
-from release import UNPACKED
 from servers import until
 
 PLACE = "s3://backups/izar"
@@ -20,11 +19,11 @@ def free_port(address="127.0.0.1"):
 class Store:
     """`environment` tells `izar` where it is, and `ca` is the certificate to trust."""
 
-    def __init__(self, test, address):
+    def __init__(self, test, address, programs):
         pki = test.enterContext(tempfile.TemporaryDirectory())
         issue = ("issue", "--role", "api", "--node", "store", "--host", address)
         for command in (("init",), issue):
-            izar = [UNPACKED / "bin/izar", "pki", *command, "--dir", pki, "--cluster", "store"]
+            izar = [programs / "izar", "pki", *command, "--dir", pki, "--cluster", "store"]
             subprocess.run(izar, check=True, stdout=subprocess.DEVNULL)
         with open(f"{pki}/ca.pem", encoding="ascii") as ca:
             self.ca = ca.read()

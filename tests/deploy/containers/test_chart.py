@@ -15,7 +15,7 @@ import yaml
 from clients import CONFIG, Api, load, wait_until_all_serve
 from engine import docker
 from pods import NET, Namespace
-from release import CONTAINERS, IMAGE, MODEL
+from release import CONTAINERS, IMAGE, MODEL, UNPACKED
 from servers import until
 from store import PLACE, Store
 
@@ -119,7 +119,7 @@ class Pods(unittest.TestCase):
         self.namespace = Namespace(folder, create_secrets(folder / "secrets"))
         self.addCleanup(self.namespace.clear)
 
-        self.store = Store(self, f"{NET}.1")
+        self.store = Store(self, f"{NET}.1", UNPACKED / "bin")
         self.store.create_bucket()
         self.namespace.secrets["store-ca"] = {"store-ca.pem": self.store.ca}
         trust = {"SSL_CERT_FILE": "/etc/izar/secrets/store-ca.pem"}
@@ -264,7 +264,7 @@ class Pods(unittest.TestCase):
 
 
 def create_secrets(folder):
-    """The two Secrets, made as in docs/containers.md."""
+    """The two Secrets, made as in docs/kubernetes.md."""
     folder.mkdir()
     hosts = " ".join(f"{NET}.{110 + ordinal}" for ordinal in range(3))
     options = ("--user", os.getuid(), "--volume", f"{folder}:/secrets", "--env", f"IZAR_API_HOSTS={hosts}")

@@ -7,7 +7,7 @@ import unittest
 
 from clients import CLIENTS, CONFIG, Api, load, wait_until_all_serve
 from engine import docker
-from release import BASE, CONTAINERS, MODEL
+from release import BASE, CONTAINERS, MODEL, UNPACKED
 from servers import until
 from store import PLACE, Store, free_port
 
@@ -146,7 +146,7 @@ class Compose(unittest.TestCase):
         self.assertTrue(self.api.answer(self.api.origins, model="llama", tokens=8))
 
     def test_backups_reach_a_store_that_failed_at_first_and_restore_the_cluster(self):
-        store = Store(self, f"{NET}.1")
+        store = Store(self, f"{NET}.1", UNPACKED / "bin")
         compose("run", "--rm", "-T", "secrets", "secret", "store-ca.pem", input=store.ca)
         ca = "/etc/izar/secrets/store-ca.pem"
         schedule = {"IZAR_BACKUP_TO": PLACE, "IZAR_BACKUP_EVERY_S": 1, "IZAR_BACKUP_CA": ca}

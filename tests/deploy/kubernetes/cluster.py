@@ -1,11 +1,13 @@
 """Helm and kubectl for the namespace `izar`, and what a cluster's owner provides: volumes and secrets."""
 
+import contextlib
 import json
 import os
 import pathlib
 import subprocess
 import time
-from collections.abc import Callable
+import uuid
+from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -15,6 +17,8 @@ SCRATCH = pathlib.Path(os.environ["SCRATCH"])
 IMAGE = "localhost/izar:test"
 # For any one step, on a busy machine.
 LIMIT_S = 1200
+# So that all pods fit on one small node.
+RESOURCES = {"requests": {"cpu": "100m", "memory": "256Mi"}, "limits": {"memory": "4Gi"}}
 
 
 class Failed(Exception):
@@ -62,10 +66,11 @@ def helm(action: str, values: dict[str, Any], *options: str) -> None:
     run(*command, *options, stdin=json.dumps(values))
 
 
-def create_volume(name: str, mode: str) -> pathlib.Path:
+def create_volume(mode: str = "ReadWriteOnce") -> pathlib.Path:
     """Offers a new folder as a volume. The kubelet treats a local volume like a disk, and so applies `fsGroup`."""
-    folder = SCRATCH / "volumes" / name
-    folder.mkdir(parents=True)
+    name = f"volume-{uuid.uuid4()}"
+    folder = SCRATCH / name
+    folder.mkdir()
     here = {"key": "kubernetes.io/hostname", "operator": "In", "values": ["node"]}
     spec = {
         "local": {"path": str(folder)},
@@ -77,23 +82,32 @@ def create_volume(name: str, mode: str) -> pathlib.Path:
     return folder
 
 
-def create_secrets() -> pathlib.Path:
-    """Creates both Secrets as docs/containers.md does, with a pod for `docker run`. Returns the CA's certificate."""
-    folder = SCRATCH / "secrets"
-    folder.mkdir()
-    container = {
-        "name": "secrets",
-        "image": IMAGE,
-        "args": ["secrets"],
-        "env": [{"name": "IZAR_API_HOSTS", "value": "izar izar.izar.svc"}],
-        "securityContext": {"runAsUser": 0},
-        "volumeMounts": [{"name": "secrets", "mountPath": "/secrets"}],
-    }
-    volume = {"name": "secrets", "hostPath": {"path": str(folder)}}
-    create("Pod", "secrets", spec={"restartPolicy": "Never", "containers": [container], "volumes": [volume]})
-    until("the secrets are made", lambda: get("pod/secrets")["status"]["phase"] == "Succeeded")
-    kubectl("delete", "pod/secrets")
+def create_model_volume() -> pathlib.Path:
+    """Returns the folder of the claim `models`."""
+    folder = create_volume("ReadOnlyMany")
+    claim = {"accessModes": ["ReadOnlyMany"], "resources": {"requests": {"storage": "1Gi"}}}
+    create("PersistentVolumeClaim", "models", spec=claim)
+    return folder
 
+
+def create_secrets() -> pathlib.Path:
+    """Creates both Secrets. Returns the CA's certificate."""
+    folder = SCRATCH / "secrets"
+    hosts = "IZAR_API_HOSTS=izar izar.izar.svc"
+    run("docker", "run", "--rm", "--user=0", "--volume", f"{folder}:/secrets", "--env", hosts, IMAGE, "secrets")
     for name in ("controllers", "agents"):
         kubectl("create", "secret", "generic", f"izar-{name}", f"--from-file={folder / name}")
     return folder / "ca/ca.pem"
+
+
+@contextlib.contextmanager
+def installation() -> Iterator[None]:
+    """Frees the namespace for the next test. After a failure, it first prints what explains it."""
+    try:
+        yield
+    except (AssertionError, Failed):
+        print(kubectl("get", "pods,events"))
+        print(kubectl("logs", "--selector=app.kubernetes.io/name=izar", "--prefix", "--tail=40", "--ignore-errors"))
+        raise
+    finally:
+        kubectl("delete", "namespace", "izar", "--ignore-not-found")

@@ -5,14 +5,25 @@ import os
 import shutil
 import unittest
 
-from cluster import IMAGE, Failed, create, create_secrets, create_volume, get, helm, kubectl, run, until
+from cluster import (
+    IMAGE,
+    RESOURCES,
+    create,
+    create_model_volume,
+    create_secrets,
+    create_volume,
+    get,
+    helm,
+    installation,
+    kubectl,
+    run,
+    until,
+)
 from traffic import Traffic
 
 MODEL = "smol"
 CONTROLLERS = [f"izar-controller-{ordinal}" for ordinal in range(3)]
 AGENTS = [f"izar-agent-{ordinal}" for ordinal in range(2)]
-# So that all pods fit on one small node.
-RESOURCES = {"requests": {"cpu": "100m", "memory": "256Mi"}, "limits": {"memory": "4Gi"}}
 VALUES = {
     "image": IMAGE,
     "model": {
@@ -60,12 +71,6 @@ def upgrade(values):
     helm("upgrade", values, "--reuse-values", "--wait")
 
 
-def describe():
-    """Prints what explains a failure, because the node ends with the test."""
-    print(kubectl("get", "pods,events"))
-    print(kubectl("logs", "--selector=app.kubernetes.io/name=izar", "--prefix", "--tail=40", "--ignore-errors"))
-
-
 class Kubernetes(unittest.TestCase):
     def setUp(self):
         kubectl("create", "namespace", "izar")
@@ -73,15 +78,13 @@ class Kubernetes(unittest.TestCase):
         self.ca = create_secrets()
         kubectl("label", "namespace", "izar", "pod-security.kubernetes.io/enforce=restricted")
 
-        for pod in CONTROLLERS + AGENTS:
-            create_volume(f"for-{pod}", "ReadWriteOnce")
-        self.models = create_volume("models", "ReadOnlyMany")
+        for _ in CONTROLLERS + AGENTS:
+            create_volume()
+        self.models = create_model_volume()
         shutil.copytree(os.environ["MODEL"], self.models / "first")
-        claim = {"accessModes": ["ReadOnlyMany"], "resources": {"requests": {"storage": "1Gi"}}}
-        create("PersistentVolumeClaim", "models", spec=claim)
 
     def test_a_model_serves_through_deleted_pods_and_upgrades(self):
-        try:
+        with installation():
             self.an_installed_model_answers_through_the_service()
             self.deleted_pods_fail_no_request()
             self.an_upgrade_of_all_pods_fails_no_request_and_imports_nothing()
@@ -89,9 +92,6 @@ class Kubernetes(unittest.TestCase):
             self.a_wrong_setting_stops_one_agent_until_it_is_corrected()
             self.a_new_path_is_imported()
             self.a_new_installation_finds_all_that_was_stored()
-        except (AssertionError, Failed):
-            describe()
-            raise
 
     def an_installed_model_answers_through_the_service(self):
         helm("install", VALUES, "--wait")
