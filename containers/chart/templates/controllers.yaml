@@ -4,6 +4,9 @@
 {{- if and $model.path (not $model.volume) }}
 {{- fail "model.path is set, but model.volume is not; name the volume that holds the model" }}
 {{- end }}
+{{- if and $backup.to (not (hasPrefix "s3://" $backup.to)) }}
+{{- fail "backup.to must be s3://BUCKET/PREFIX, because pods have no folder that would keep a backup" }}
+{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -124,6 +127,8 @@ spec:
           volumeMounts:
             - {name: socket, mountPath: /run/izar}
             - {name: secrets, mountPath: /etc/izar/secrets, readOnly: true}
+            # It holds the configuration, in which `izar backup verify` finds the master key.
+            - {name: tmp, mountPath: /tmp, readOnly: true}
         {{- end }}
       volumes:
         - {name: tmp, emptyDir: {}}

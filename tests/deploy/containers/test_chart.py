@@ -109,6 +109,18 @@ class Templates(unittest.TestCase):
             render({"model": {"path": "/models/m.gguf"}})
         with self.assertRaisesRegex(helm.HelmError, "three addresses"):
             render({"controller": {"clusterIPs": ["10.0.0.1"]}})
+        with self.assertRaisesRegex(helm.HelmError, "must be s3://"):
+            render({"backup": {"to": "backups/izar"}})
+
+    def test_misspelt_values_are_named(self):
+        def notes(values):
+            with helm.Chart.load(CHART) as chart:
+                return chart.render(values, name="izar", namespace="izar")["izar/templates/NOTES.txt"]
+
+        self.assertNotIn("WARNING", notes({}))
+        self.assertNotIn("no effect", notes(EVERYTHING))
+        slips = {"agent": {"gpu": 1}, "backups": {"to": PLACE}, "controller": {"replicas": 5}}
+        self.assertIn("spelling: agent.gpu, backups, controller.replicas\n", notes(slips))
 
 
 class Pods(unittest.TestCase):

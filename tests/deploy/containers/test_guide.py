@@ -29,7 +29,7 @@ class Guide(Reader):
         self.assertEqual(self.secret("smtp-password"), "right")
 
         self.do("cd ..")
-        self.follow(until="rm -f")
+        self.follow(until="renew")
         self.check_cuda_image()
         self.do("cd containers")
 

@@ -58,18 +58,26 @@ class Guide(Reader):
 
     def add_agent(self):
         self.do("sed -i 's/replicas: 2/replicas: 3/' values.yaml")
-        self.follow(until="AGENTS=$(")
+        self.follow(until="renew")
         self.wait_for_agents(3)
 
     def renew_certificates(self):
         files = [file for file in self.folder.glob("secrets/*/*") if file.is_file()]
         old = {file: file.read_text() for file in files}
+        self.renew_in_wrong_folder()
         self.follow(until="izar-backup")
         changed = {file.stem for file in files if file.read_text() != old[file]}
         self.assertEqual(changed, {"api", "c1", "c2", "c3", "a1", "a2", "a3"})
         self.assertIn(ssl.get_server_certificate((SERVICE, 8443)).strip(), self.do("cat secrets/controllers/api.pem"))
         self.wait_for_agents(3)
         self.wait_for(self.chat)
+
+    def renew_in_wrong_folder(self):
+        """As in a terminal, the next command runs although one has failed."""
+        old = get("secrets")
+        _, printed = self.shell(f"(set +e; mkdir wrong; cd wrong\n{self.block('renew').partition('done')[0]}done)")
+        self.assertIn("nothing was changed", printed)
+        self.assertEqual(get("secrets"), old)
 
     def back_up(self):
         store = Store(self, NODE, PROGRAMS)
@@ -82,12 +90,14 @@ class Guide(Reader):
         self.follow(until="backup list")
 
         self.names["NAME.izarbak"] = until("a backup", store.backups)[0].rpartition("/")[2]
-        self.follow(until="helm uninstall")
+        self.follow(until="BACKUP=")
         self.assertIn(self.names["NAME.izarbak"], self.printed)
 
     def restore(self):
+        self.names["{$BACKUP}"] = self.quoted("{$BACKUP,").replace(",N", ",7")
+        self.follow(until="izar status")
+        until("the new life", lambda: "life 7" in izar("status"))
         self.follow()
-        self.assertIn("life 2", izar("status"))
         for pod in get("pods")["items"]:
             self.assertNotIn("initContainers", pod["spec"])
         self.wait_for_agents(3)
