@@ -8,6 +8,8 @@ use crate::settings::SETTINGS;
 export! {
     fn cuInit(_) { require(SETTINGS.init == 0, SETTINGS.init)? }
     fn cuDriverGetVersion(_, out: Out<i32>) { out.write(SETTINGS.version) }
+    // NVRTC 12.9 asks libcuda.so.1 for its private cache. It accepts a refusal, but crashes without this function.
+    fn cuGetExportTable(_) { require(false, INVALID)? }
     fn cuGetErrorName(_, _status: i32, out: Out<*const c_char>) { out.write(c"simulated error".as_ptr()) }
     fn cuGetErrorString(_, _status: i32, out: Out<*const c_char>) { out.write(c"simulated error".as_ptr()) }
 
