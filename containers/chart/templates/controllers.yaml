@@ -78,15 +78,17 @@ spec:
             - {name: https, containerPort: 8443}
             - {name: quic, containerPort: 7443, protocol: UDP}
             - {name: tripwire, containerPort: 7443, protocol: TCP}
-          # A controller listens only when it has the cluster's state. Copying that may take long: up to 30 minutes.
-          startupProbe:
-            httpGet: {scheme: HTTPS, port: https, path: /healthz}
-            periodSeconds: 2
-            # A day, because a controller that has lost its volume first copies the state.
-            failureThreshold: 43200
+          # A controller listens only once it has the cluster's state, and copying that may take hours. So it must
+          # answer only if it has answered since its start. A startup probe would hold back `knocks` in izar-container.
           livenessProbe:
-            httpGet: {scheme: HTTPS, port: https, path: /healthz}
-            timeoutSeconds: 5
+            exec:
+              command:
+                - bash
+                - -c
+                - >-
+                  curl -ksf --max-time 5 https://127.0.0.1:8443/healthz && touch /tmp/answered
+                  || [ ! /tmp/answered -nt /tmp/controller.toml ]
+            timeoutSeconds: 10
           # /readyz, except that a cluster in which no model runs counts as ready.
           readinessProbe:
             exec: {command: [izar-container, ready]}

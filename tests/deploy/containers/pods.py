@@ -8,7 +8,6 @@ import os
 import shutil
 import subprocess
 
-import httpx
 from engine import docker
 
 NETWORK = "izar-test-pods"
@@ -90,15 +89,9 @@ class Pod:
         probe = self.main[f"{probe}Probe"]
         limit_s = probe.get("timeoutSeconds", 1)
         try:
-            if "exec" in probe:
-                docker("exec", self.container(), *probe["exec"]["command"], timeout=limit_s)
-                return True
-            get = probe["httpGet"]
-            (port,) = (one["containerPort"] for one in self.main["ports"] if one["name"] == get["port"])
-            url = f"{get['scheme'].lower()}://{self.address}:{port}{get['path']}"
-            # The kubelet does not verify certificates either.
-            return httpx.get(url, verify=False, timeout=limit_s, trust_env=False).is_success
-        except (RuntimeError, subprocess.TimeoutExpired, httpx.TransportError):
+            docker("exec", self.container(), *probe["exec"]["command"], timeout=limit_s)
+            return True
+        except (RuntimeError, subprocess.TimeoutExpired):
             return False
 
     def make_folder(self, name):

@@ -124,7 +124,7 @@ class Templates(unittest.TestCase):
 
 
 class Pods(unittest.TestCase):
-    """One installation, from a wrong model through an update and a restore to a hung agent."""
+    """One installation, from a wrong model through an update and a restore to hung daemons."""
 
     def setUp(self):
         folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
@@ -149,7 +149,8 @@ class Pods(unittest.TestCase):
 
     def wait_until_ready(self, pods):
         for pod in pods:
-            for probe in ("startup", "liveness", "readiness"):
+            # Liveness is last, because a controller passes that also before it listens.
+            for probe in (name for name in ("startup", "readiness", "liveness") if f"{name}Probe" in pod.main):
                 until(f"the {probe} probe of {pod.name}", lambda: pod.passes(probe))  # noqa: B023 - called at once
 
     def izar(self, *arguments):
@@ -162,7 +163,7 @@ class Pods(unittest.TestCase):
         self.a_backup_restores_empty_controllers()
         self.only_a_new_source_or_a_removed_model_is_imported()
         self.an_agent_whose_worker_does_not_start_is_not_ready()
-        self.an_agent_that_hangs_is_not_alive()
+        self.a_daemon_that_hangs_is_not_alive()
 
     def pods_become_ready_although_the_model_is_missing(self):
         self.apply(model={"path": "/models/missing.gguf", "volume": MODELS})
@@ -175,6 +176,7 @@ class Pods(unittest.TestCase):
         for controller in self.controllers:
             self.assertFalse(self.controllers[0].passes("readiness"), "it has no quorum")
             controller.start()
+            self.assertTrue(controller.passes("liveness"), "it may wait for the others")
         self.wait_until_ready(self.controllers + self.agents)
 
         def log():
@@ -255,7 +257,7 @@ class Pods(unittest.TestCase):
 
         revision = tiny()["revision"]
         self.izar("models", "undeploy", "tiny")
-        self.izar("models", "remove", revision)
+        until("its last worker has ended", lambda: self.izar("models", "remove", revision) or True)
         self.assertIn("is registered", deploy())
         self.izar("models", "undeploy", "tiny")
 
@@ -268,11 +270,11 @@ class Pods(unittest.TestCase):
         self.izar("models", "undeploy", "broken")
         self.wait_until_ready(self.agents)
 
-    def an_agent_that_hangs_is_not_alive(self):
-        hung, healthy = self.agents
-        hung.exec("sh", "-c", "kill -STOP $(grep -lzx -e '--confi[g]' /proc/[0-9]*/cmdline | cut -d/ -f3)")
-        until("the liveness probe fails", lambda: not hung.passes("liveness"))
-        self.assertTrue(healthy.passes("liveness"))
+    def a_daemon_that_hangs_is_not_alive(self):
+        for hung, healthy in (self.agents, self.controllers[:2]):
+            hung.exec("sh", "-c", "kill -STOP $(grep -lzx -e '--confi[g]' /proc/[0-9]*/cmdline | cut -d/ -f3)")
+            until("the liveness probe fails", lambda: not hung.passes("liveness"))  # noqa: B023
+            self.assertTrue(healthy.passes("liveness"))
 
 
 def create_secrets(folder):

@@ -85,6 +85,7 @@ class Kubernetes(unittest.TestCase):
 
     def test_a_model_serves_through_deleted_pods_and_upgrades(self):
         with installation():
+            self.controllers_whose_first_packets_went_nowhere_form_a_cluster()
             self.an_installed_model_answers_through_the_service()
             self.deleted_pods_fail_no_request()
             self.an_upgrade_of_all_pods_fails_no_request_and_imports_nothing()
@@ -93,8 +94,16 @@ class Kubernetes(unittest.TestCase):
             self.a_new_path_is_imported()
             self.a_new_installation_finds_all_that_was_stored()
 
+    def controllers_whose_first_packets_went_nowhere_form_a_cluster(self):
+        """The kernel remembers that these flows were not redirected, as if kube-proxy's rules had come late."""
+        rule = ("PREROUTING", "--table", "nat", "--protocol", "udp", "--sport", "7443", "--jump", "ACCEPT")
+        run("iptables", "--insert", *rule)
+        helm("install", VALUES)
+        until("all wait", lambda: all("does not answer" in kubectl("logs", pod) for pod in CONTROLLERS))
+        run("iptables", "--delete", *rule)
+        until("a leader", lambda: izar("status")["leader"])
+
     def an_installed_model_answers_through_the_service(self):
-        helm("install", VALUES, "--wait")
         key = until("a key", lambda: kubectl("exec", CONTROLLERS[0], "--", "izar-container", "key"))
         wait_until_whole()
         self.traffic = Traffic(self.ca, key, MODEL)
