@@ -195,6 +195,14 @@ class Hospital(Cluster):
         self.assertIn("use WAV", self.refusal(transcribe, model=SPEECH, file=EXAMPLES / "pharmacy.pdf"))
         self.assertIn(f"use {SPEECH}", self.refusal(transcribe, model=CHAT, file=recording))
 
+    def test_the_language_auto_is_detected(self):
+        transcribe = self.openai(max_retries=5).audio.transcriptions.create
+        request = {"model": SPEECH, "file": EXAMPLES / "night-report.mp3", "response_format": "verbose_json"}
+        expected = json.loads((ROOT / "tests/golden/speech/night-report.json").read_text())["segments"]
+        found = transcribe(**request, language="auto")
+        self.assertEqual((found.language, found.segments[0].text), ("en", expected[0]["text"]))
+        self.assertIn("en or zh, or auto", self.refusal(transcribe, **request, language="automatic"))
+
     def test_a_recording_is_translated_and_a_temperature_repeats_its_transcript(self):
         audio, request = self.openai(max_retries=5).audio, {"model": SPEECH, "file": EXAMPLES / "night-report.mp3"}
         expected = json.loads((ROOT / "tests/golden/speech/night-report.json").read_text())["segments"]

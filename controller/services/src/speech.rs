@@ -426,16 +426,17 @@ fn prompt(
     let code = recording
         .language
         .and_then(|code| code.split(['-', '_']).next());
-    match code.map(str::to_ascii_lowercase) {
-        None => {}
-        Some(code) if code == "en" && speech.languages.is_empty() => {}
+    match code.map(str::to_ascii_lowercase).as_deref() {
+        // The worker detects it. Clients of whisper.cpp ask for that with `auto`.
+        None | Some("auto") => {}
+        Some("en") if speech.languages.is_empty() => {}
         Some(code) => {
             let message = format!(
-                "the model does not know the language `{code:.20}`; use a code such as en or zh"
+                "the model does not know the language `{code:.20}`; use a code such as en or zh, or auto"
             );
             let language = speech
                 .languages
-                .get(&code)
+                .get(code)
                 .ok_or_else(|| Error::invalid("language", message))?;
             prompt.extend([*language, task]);
         }
