@@ -235,6 +235,13 @@ class Meaning(Models):
             **body("chat", [("user", ["a"])]),
         )
 
+    def test_a_small_image_grows_up_to_the_models_maximum(self):
+        # A token has 8 x 8 pixels, the model's maximum is 6,000, and sides are rounded up.
+        turns = [("user", [noise(1, 16, 16)])]
+        for least, side in ((2000, 6), (4000, 8), (5000, 9), (6000, 10), (10**9, 10)):
+            prompt = self.prompt("qwen3-vl", turns, mm_processor_kwargs={"min_pixels": least})
+            self.assertEqual(prompt.count("<|image_pad|>"), side * side, least)
+
     def test_only_the_markers_of_an_ocr_prompt_become_tokens(self):
         def names(text):
             fields = body("chat", [("user", [noise(1), text])]) | {"tools": None, "return_token_strs": True}

@@ -47,8 +47,7 @@ impl Qwen {
         let limit = TOKENS * cell * cell;
         Ok(Some(Self {
             cell,
-            // Sides are rounded up from there.
-            min_pixels: pixels("min_pixels", "size.shortest_edge", 56 * 56)?.min(limit / 2),
+            min_pixels: pixels("min_pixels", "size.shortest_edge", 56 * 56)?.min(limit),
             max_pixels: pixels("max_pixels", "size.longest_edge", 28 * 28 * 1280)?.min(limit),
             filter: files.filter(Filter::Bicubic)?,
         }))
@@ -80,7 +79,14 @@ impl Qwen {
                 sides.map(|side| (side / (area / most).sqrt() / cell).floor())
             }
             pixels if pixels < least => {
-                sides.map(|side| (side * (least / area).sqrt() / cell).ceil())
+                let exact = sides.map(|side| side * (least / area).sqrt() / cell);
+                let [columns, rows] = exact.map(f64::ceil);
+                // transformers always rounds up, but a worker has no room for more tokens.
+                if columns * rows > f64::from(TOKENS) {
+                    exact.map(f64::floor)
+                } else {
+                    [columns, rows]
+                }
             }
             _ => nearest,
         };

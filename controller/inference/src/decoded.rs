@@ -135,11 +135,8 @@ fn scaled(processor: &Processor, pixels: Pixels) -> Result<Processor, Error> {
     match &mut processor {
         _ if pixels == Pixels::default() => {}
         Processor::Qwen(qwen) => {
-            let own_most = qwen.max_pixels;
-            qwen.max_pixels = pixels.most.unwrap_or(own_most).min(own_most);
-            // Sides are rounded up from the least size.
-            let least = pixels.least.map(|least| least.min(own_most / 2));
-            qwen.min_pixels = least.unwrap_or(qwen.min_pixels).min(qwen.max_pixels);
+            qwen.max_pixels = pixels.most.unwrap_or(u32::MAX).min(qwen.max_pixels);
+            qwen.min_pixels = pixels.least.unwrap_or(qwen.min_pixels).min(qwen.max_pixels);
         }
         _ => {
             let detail =

@@ -51,6 +51,23 @@ fn images_of_any_shape_get_the_sizes_of_the_references() {
 }
 
 #[test]
+fn a_large_least_size_is_reached_within_the_tokens_of_a_worker() {
+    for tokens in [3000, 4000, 4096] {
+        let config = json!({"model_type": "qwen3_vl", "vision_config": {"patch_size": 16}});
+        let settings = json!({"min_pixels": tokens * 32 * 32, "max_pixels": 16_777_216});
+        let Ok(Processor::Qwen(qwen)) = read(config, settings) else {
+            panic!("these are Qwen's settings");
+        };
+        for width in 1..=2000 {
+            let [columns, rows] = qwen.grid(Size { width, height: 10 });
+            let is_full = (columns + 1) * (rows + 1) > 4096;
+            assert!(columns * rows <= 4096, "{tokens}, {width}");
+            assert!(columns * rows >= tokens || is_full, "{tokens}, {width}");
+        }
+    }
+}
+
+#[test]
 fn a_line_of_pixels_is_scaled_or_refused() {
     for shape in [[1, 2000], [2000, 1]].map(|pair| size(&json!(pair))) {
         let prepare = |processor: Processor| processor.prepare(shape, &draw(shape));
