@@ -2,7 +2,11 @@
 
 Site a has three controllers and site b has one; each has an agent. Ports, configuration files and the certificates of
 nodes are new in every run, so a fixture does not depend on a machine or on a date. Only released settings are used.
+
+Only `admin_client`, `request` and their callers need more than the standard library: httpx and `clients/python`.
 """
+
+from __future__ import annotations
 
 import contextlib
 import json
@@ -20,8 +24,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
-import httpx
-from izar_client import sign
+try:
+    import httpx
+
+    NETWORK_ERRORS: tuple[type[Exception], ...] = (httpx.TransportError,)
+except ModuleNotFoundError:
+    NETWORK_ERRORS = ()
 
 T = TypeVar("T")
 
@@ -100,9 +108,10 @@ class Testbed(contextlib.ExitStack):
         """Writes NODE.toml for each node of a site."""
         quic = {node: self.address(node, "quic") for node in CONTROLLERS[site]}
         members = ", ".join(f'{{ id = {node[-1]}, node = "{node}", address = "{quic[node]}" }}' for node in quic)
+        module = self.kms_module()
         for node in quic:
             text = (NODE_TOML + CONTROLLER_TOML).format(
-                site=site, node=node, members=members, quic=quic[node], api=self.address(node, "api"), module=hsm()
+                site=site, node=node, members=members, quic=quic[node], api=self.address(node, "api"), module=module
             )
             if partner:
                 listen = self.address(node, "partner")
@@ -113,6 +122,10 @@ class Testbed(contextlib.ExitStack):
         text = NODE_TOML.format(site=site, node=f"{site}-agent")
         text += f"controllers = {list(quic.values())}\nengine.threads = 1\n"
         (self.folder / f"{site}-agent.toml").write_text(text)
+
+    def kms_module(self) -> str:
+        """The PKCS#11 library. A test that opens no envelope and no encrypted model can override this."""
+        return hsm()
 
     def start(self, *nodes: str) -> None:
         for node in nodes:
@@ -133,12 +146,13 @@ class Testbed(contextlib.ExitStack):
     def until(self, what: str, condition: Callable[[], T | None]) -> T:
         """Waits until `condition` returns something true. Gives up at once if a daemon has ended."""
         deadline = time.monotonic() + TIMEOUT_S
+        retried: tuple[type[Exception], ...] = (Failure, *NETWORK_ERRORS)
         while True:
             reason = "it did not happen"
             try:
                 if result := condition():
                     return result
-            except (Failure, httpx.TransportError) as error:
+            except retried as error:
                 reason = str(error)
             for node, daemon in self.daemons.items():
                 assert daemon.poll() is None, f"{node} ended:\n{(self.folder / f'{node}.log').read_text()[-2000:]}"
@@ -221,6 +235,8 @@ class Testbed(contextlib.ExitStack):
 
 
 def authorize(request: httpx.Request, key: str) -> None:
+    from izar_client import sign
+
     access_key, _, secret = key.partition(":")
     if not secret:
         request.headers["Authorization"] = f"Bearer {key}"
