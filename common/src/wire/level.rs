@@ -12,5 +12,8 @@ pub const SECOND: u16 = 2;
 /// Version 0.3.0.
 pub const THIRD: u16 = 3;
 
+/// Version 0.4.0.
+pub const FOURTH: u16 = 4;
+
 /// The highest level that this program knows.
-pub const NEWEST: u16 = THIRD;
+pub const NEWEST: u16 = FOURTH;

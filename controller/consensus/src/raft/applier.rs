@@ -298,10 +298,10 @@ mod tests {
         };
         let bytes = wire::to_bytes(&batch);
         let said = applier.apply(&[(1, Some(batch))]).unwrap_err().to_string();
-        assert!(
-            said.contains("is at feature level 3, and this program (version 0.0.9) knows up to 1"),
-            "{said}"
-        );
+        let level = Program::own().level;
+        let expected =
+            format!("is at feature level {level}, and this program (version 0.0.9) knows up to 1");
+        assert!(said.contains(&expected), "{said}");
         let said = batch_of(&entry(2, &bytes[..bytes.len() - 1]))
             .unwrap_err()
             .to_string();

@@ -647,8 +647,9 @@ async fn a_newer_leader_proposes_nothing_that_older_members_do_not_know() {
         .err()
         .map(|error| format!("{error:#}"))
         .expect("it is refused");
+    let level = format!("feature level {}", Program::own().level);
     assert!(
-        refused.contains("feature level 3") && refused.contains("(version 0.0.9)"),
+        refused.contains(&level) && refused.contains("(version 0.0.9)"),
         "{refused}"
     );
     for member in all {

@@ -142,28 +142,30 @@ mod tests {
     #[test]
     fn the_level_rises_when_all_members_can_and_never_falls() {
         let mut state = State::new("east".parse().unwrap());
+        let later = NEWEST + 1;
         let mut levels = Vec::new();
         for (node, level) in [
             ("c1", 3),
             ("c2", 2),
-            ("c2", 4),
+            ("c2", later),
             ("c3", 1),
             ("c3", 2),
             ("c1", 1),
-            ("c3", 4),
-            ("c1", 5),
+            ("c3", later),
+            ("c1", later + 1),
         ] {
             report(&mut state, node, level);
             levels.push(state.level());
         }
-        assert_eq!(levels, [1, 1, 1, 1, 2, 2, 2, 4]);
+        assert_eq!(levels, [1, 1, 1, 1, 2, 2, 2, later]);
         let rows = state.rows().map(|row| row.value);
         // These are rows of a later version than this one.
         let error = State::from_rows("east".parse().unwrap(), state.applied(), rows)
             .unwrap_err()
             .to_string();
         assert!(
-            error.contains("feature level 4") && error.contains("install the version"),
+            error.contains(&format!("feature level {later}"))
+                && error.contains("install the version"),
             "{error}"
         );
     }
