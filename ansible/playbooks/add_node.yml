@@ -118,12 +118,12 @@
           ansible.builtin.command: izar --json agents list
           register: node_agents
           changed_when: false
-          delegate_to: "{{ agent_speaker }}"
+          delegate_to: "{{ agent_speaker | default(inventory_hostname, true) }}"
         - name: Uncordon it
           ansible.builtin.command: izar agents uncordon {{ cluster_node }}
           changed_when: true
           when: node_drained
-          delegate_to: "{{ agent_speaker }}"
+          delegate_to: "{{ agent_speaker | default(inventory_hostname, true) }}"
           vars: &drained
             node_drained: >-
               {{ (node_agents.stdout | from_json).agents | selectattr('agent', 'equalto', cluster_node)

@@ -479,6 +479,15 @@ class Playbooks(unittest.TestCase):
         self.assertEqual(status, 0, said)
         self.assertRegex(said, r"Choose the first one\] \*+ ok: .*cannot leave the agent\] \*+ skipping")
 
+    def test_a_new_agent_needs_no_controller_to_ask(self):
+        self.izar("echo 0", name="systemctl")
+        hosts = inventory({"c1": DOWN}, {"a1": {}}, agent_gets_release=False)
+        for tasks, words in (("outage", []), ("renew", ["--check"])):
+            with self.subTest(tasks):
+                include = {"ansible.builtin.include_role": {"name": "agent", "tasks_from": tasks}}
+                status, said = self.role(hosts, "a1", include, words=words)
+                self.assertEqual(status, 0, said)
+
     def drained(self, refusal="", planned=0, blocked="", **variables):
         """How a drain of a1 ends, and which requests the controllers got."""
         workers = [{"agent": "a1", "state": "ready", "retiring": False}] * planned

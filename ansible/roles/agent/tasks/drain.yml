@@ -22,7 +22,7 @@
     - agent_asked_to_drain.rc | default(0) != 0
     - "'there is no agent' not in agent_asked_to_drain.stderr"
   when: not agent_waits | default(false)
-  delegate_to: "{{ agent_speaker }}"
+  delegate_to: "{{ agent_speaker | default(inventory_hostname, true) }}"
 
 - name: Wait for the drain
   # In check mode, no drain was started.
@@ -36,7 +36,7 @@
         within_s: "{{ agent_within_s }}"
       register: agent_emptied
       failed_when: agent_emptied is failed or agent_emptied.refused + agent_emptied.late != []
-      delegate_to: "{{ agent_speaker }}"
+      delegate_to: "{{ agent_speaker | default(inventory_hostname, true) }}"
     - name: Report the models that restart in place
       ansible.builtin.debug:
         msg: "{{ inventory_hostname }}: these models cannot move, so they restart in place: {{ agent_emptied.staying | join(', ') }}"
@@ -46,7 +46,7 @@
       ansible.builtin.command: izar agents {{ agent_takes_back | default('uncordon') }} {{ cluster_node }}
       changed_when: true
       when: not agent_waits | default(false)
-      delegate_to: "{{ agent_speaker }}"
+      delegate_to: "{{ agent_speaker | default(inventory_hostname, true) }}"
     - name: Delete the note that this playbook drained it
       ansible.builtin.file:
         path: /opt/izar/.emptied

@@ -17,7 +17,7 @@
         >= agent_replicas | default(0) | int
       retries: "{{ agent_ready_s }}"
       delay: 1
-      delegate_to: "{{ agent_speaker }}"
+      delegate_to: "{{ agent_speaker | default(inventory_hostname, true) }}"
   rescue:
     - name: Fail because the agent is not ready
       ansible.builtin.fail:

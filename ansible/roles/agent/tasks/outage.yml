@@ -45,7 +45,7 @@
         trial: true
       register: agent_trial
       throttle: 1
-      delegate_to: "{{ agent_speaker or inventory_hostname }}"
+      delegate_to: "{{ agent_speaker | default(inventory_hostname, true) }}"
       when: agent_speaker | length > 0
 
     - name: Check that there are none

@@ -56,7 +56,7 @@
   failed_when:
     - agent_uncordoned.rc | default(0) != 0
     - "'there is no agent' not in agent_uncordoned.stderr"
-  delegate_to: "{{ agent_speaker }}"
+  delegate_to: "{{ agent_speaker | default(inventory_hostname, true) }}"
 
 - name: Make every controller forget it
   ansible.builtin.command: izar agents forget {{ cluster_node }}

@@ -38,13 +38,13 @@
       ansible.builtin.command: izar --json agents list
       register: agent_before
       changed_when: false
-      delegate_to: "{{ agent_speaker }}"
+      delegate_to: "{{ agent_speaker | default(inventory_hostname, true) }}"
 
     - name: Get the number of ready replicas
       ansible.builtin.command: izar --json status
       register: agent_cluster
       changed_when: false
-      delegate_to: "{{ agent_speaker }}"
+      delegate_to: "{{ agent_speaker | default(inventory_hostname, true) }}"
 
     - name: Note how many must be ready afterwards
       ansible.builtin.set_fact:
@@ -102,7 +102,7 @@
         - name: Undo the drain
           ansible.builtin.command: izar agents {{ agent_takes_back }} {{ cluster_node }}
           changed_when: true
-          delegate_to: "{{ agent_speaker }}"
+          delegate_to: "{{ agent_speaker | default(inventory_hostname, true) }}"
         - name: Delete the note that the playbook drained it
           ansible.builtin.file:
             path: /opt/izar/.emptied

@@ -1,5 +1,6 @@
 # Finds a controller to ask about agents: the first one that answers and knows a leader. Changes nothing.
 # If there is none and `agent_needs_speaker` is false, `agent_speaker` is empty.
+# Ansible evaluates `delegate_to` even in a skipped task, so every task that delegates to a speaker gives a default.
 ---
 - name: Get every controller's status
   ansible.builtin.command: izar --json status

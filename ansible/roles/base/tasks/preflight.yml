@@ -206,7 +206,7 @@
     quiet: true
   vars:
     base_version: "{{ base_host.stdout_lines | last | regex_replace('^version ?', '') }}"
-  when: base_same_version
+  when: base_same_version | bool
 
 - name: Check the firewalls of new controllers
   ansible.builtin.include_tasks: firewall.yml

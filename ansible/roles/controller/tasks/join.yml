@@ -13,7 +13,7 @@
   ansible.builtin.command:
     argv: [izar, controllers, "{{ 'set-address' if controller_listed else 'add' }}", "{{ cluster_node }}", "{{ controller_reached }}"]
   changed_when: true
-  delegate_to: "{{ controller_speaker | default(inventory_hostname) }}"
+  delegate_to: "{{ controller_speaker | default(inventory_hostname, true) }}"
   when:
     - controller_speaker is defined
     - controller_reached not in controller_listed | map(attribute='address')

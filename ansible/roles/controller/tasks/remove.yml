@@ -13,7 +13,7 @@
 - name: Take it out of its site
   ansible.builtin.command: izar controllers remove {{ cluster_node }}
   changed_when: true
-  delegate_to: "{{ controller_speaker }}"
+  delegate_to: "{{ controller_speaker | default(inventory_hostname, true) }}"
   when: controller_listed | length > 0
 
 - name: Stop it

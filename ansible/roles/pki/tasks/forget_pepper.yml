@@ -6,7 +6,7 @@
   changed_when: false
   check_mode: false
   become: true
-  delegate_to: "{{ pki_speaker }}"
+  delegate_to: "{{ pki_speaker | default(inventory_hostname, true) }}"
 
 - name: Check that none needs it
   ansible.builtin.assert:

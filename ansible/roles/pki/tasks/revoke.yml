@@ -5,4 +5,4 @@
     cmd: izar pki revoke -
     stdin: "{{ lookup('ansible.builtin.file', pki_node_cert_file) }}"
   changed_when: true
-  delegate_to: "{{ pki_speaker }}"
+  delegate_to: "{{ pki_speaker | default(inventory_hostname, true) }}"
