@@ -14,12 +14,18 @@ class WithModel(Reader):
         self.start("")
         self.wait_for("grep 'ms-marco-reranker is ready' dev.out && grep 'l6-v2 is ready' dev.out", COMMAND_S)
         self.open("../README")
-        self.names |= {"target/debug": str(PROGRAMS), "/tmp/izar-dev-…": str(self.cluster), SECRET: SECRET}
-        self.assertIsNotNone(forms.match(f"…{self.block('is ready')}", self.do("cat dev.out")))
+        self.names |= dict.fromkeys(("target/debug", "$PWD/target/debug"), str(PROGRAMS))
         # The suites `tests` and `install` run these.
         self.leave_out("cargo")
         self.leave_out("tests/run")
         self.follow()
+
+        self.open("quick-start")
+        self.names["http://127.0.0.1:20651"] = self.ready()["plaintext_endpoint"]
+        self.leave_out("cargo")
+        self.follow()
+        self.names |= {"/tmp/izar-dev-…": str(self.cluster), SECRET: SECRET}
+        self.assertIsNotNone(forms.match(f"…{self.block('is ready')}", self.do("cat dev.out")))
 
         self.variables |= self.connection()
         self.open("api")

@@ -70,13 +70,13 @@ class Pages(unittest.TestCase):
                     if anchor:
                         self.assertIn(anchor, anchors(target))
 
-    def test_every_page_for_users_is_in_both_languages_and_in_the_readme(self):
-        names = {page.name.split(".")[0] for page in ROOT.glob("docs/*.md")} - {"architecture"}
+    def test_every_page_for_users_is_in_both_languages_and_in_the_index(self):
+        names = {page.name.split(".")[0] for page in ROOT.glob("docs/*.md")} - {"README", "architecture"}
         written = [page for page in ROOT.glob("docs/reference/*.md") if REFRESH not in page.read_text()]
         names |= {f"reference/{page.name.split('.')[0]}" for page in written}
-        for readme, folder in (("README.md", "docs"), ("README.zh-CN.md", "docs/zh-CN")):
-            text = (ROOT / readme).read_text()
-            self.assertEqual([name for name in names if f"({folder}/{name}.md" not in text], [], readme)
+        for index in ("docs/README.md", "docs/zh-CN/README.md"):
+            text = (ROOT / index).read_text()
+            self.assertEqual([name for name in names if f"]({name}.md" not in text], [], index)
 
     def test_chinese_pages_are_in_their_folder_and_linked_with_the_english_ones(self):
         docs = ROOT / "docs"
