@@ -1,4 +1,4 @@
-"""Scans with the real SmolVLM that `izar dev --vision` serves. `.ci/run --long clients` runs this."""
+"""Scans with the real SmolVLM that `izar dev --vision` serves. `.ci/run clients/vision` runs this."""
 
 import subprocess
 
