@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::client::Client;
-use crate::prerequisites::{has, packages};
+use crate::prerequisites::{Download, has, packages};
 use crate::program::Program;
 use crate::python;
 
@@ -114,7 +114,9 @@ pub struct Reader {
 /// certificates.
 pub fn readers(ca: &Path) -> Vec<Reader> {
     let ca = ca.to_str().expect("our paths are UTF-8");
-    let python = Program::start(python::program(python::interpreter(), PYTHON, &[ca]));
+    let python = Download::Python
+        .is_available()
+        .then(|| Program::start(python::program(python::interpreter(), PYTHON, &[ca])));
     let node = node_modules().map(|modules| {
         let mut node = Command::new("node");
         node.args(["-e", NODE])
@@ -122,7 +124,7 @@ pub fn readers(ca: &Path) -> Vec<Reader> {
             .env("NODE_EXTRA_CA_CERTS", ca);
         Program::start(node)
     });
-    let programs = [("openai of Python", Some(python)), ("openai of npm", node)];
+    let programs = [("openai of Python", python), ("openai of npm", node)];
     let ready = |(package, program): (&'static str, Option<Program>)| {
         let mut program = program?;
         assert_eq!(program.line(), r#""ready""#, "{package}");
@@ -172,7 +174,8 @@ impl Reader {
     }
 }
 
-/// The folder with npm's package, installed on first use; `None` without Node.js.
+/// The folder with npm's package, installed on first use; `None` if it cannot be installed.
 fn node_modules() -> Option<PathBuf> {
-    (has("node") && has("npm")).then(|| packages("npm").join("node_modules"))
+    (has("node") && has("npm") && Download::Npm.is_available())
+        .then(|| packages("npm").join("node_modules"))
 }

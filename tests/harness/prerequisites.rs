@@ -2,9 +2,43 @@
 
 use std::io::Write;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use crate::binaries::repository;
+
+/// Something that stories get from the network.
+#[derive(Debug, Clone, Copy)]
+pub enum Download {
+    /// The packages of `tests/requirements.txt`.
+    Python,
+    /// The packages of `tests/package-lock.json`.
+    Npm,
+    /// The default model, which may be in the cache.
+    SmolLm2,
+    /// Any other model.
+    Hub,
+}
+
+impl Download {
+    /// Returns whether this machine has it or can get it. If not, calls [`skip`].
+    pub fn is_available(self) -> bool {
+        let name = match self {
+            Self::Python => "python",
+            Self::Npm => "npm",
+            Self::SmolLm2 => "smollm2",
+            Self::Hub => "hub",
+        };
+        let output = Command::new(repository().join("tests/harness/available"))
+            .arg(name)
+            .stderr(Stdio::inherit())
+            .output()
+            .expect("bash is installed");
+        if !output.status.success() {
+            skip(String::from_utf8_lossy(&output.stdout).trim());
+        }
+        output.status.success()
+    }
+}
 
 /// Returns whether a program is installed. If it is not, calls [`skip`].
 pub fn has(program: &str) -> bool {

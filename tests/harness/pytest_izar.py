@@ -2,14 +2,29 @@
 
 import contextlib
 import os
+import subprocess
 from collections import Counter
 from collections.abc import Iterator
+from pathlib import Path
 from unittest import mock
 
 import pytest
 
 # These modules compute for minutes, or lower the cluster's timeouts. Only `tests/run slow` runs them.
 ALONE = {"test_hospital", "test_limits"}
+# What a module or a class gets from the network, as the script `available` names it.
+DOWNLOADS = {
+    "test_admin.Oidc": "npm",
+    "test_clocks.RealModel": "smollm2",
+    "test_follow_ups.RealModels": "hub",
+    "test_format0": "softhsm",
+    "test_guard_services.RealModel": "hub",
+    "test_hospital": "hub",
+    "test_routes.Llama": "smollm2",
+    "test_routes.RealCanary": "smollm2",
+    "test_stored": "softhsm",
+    "test_surface": "softhsm",
+}
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -23,6 +38,16 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     for item in items:
         if item.path.stem in ALONE:
             item.add_marker("alone")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Function) -> None:
+    """Skips a test whose download is not available, before its class starts a cluster."""
+    class_name = item.cls.__name__ if item.cls else ""
+    if download := DOWNLOADS.get(item.path.stem) or DOWNLOADS.get(f"{item.path.stem}.{class_name}"):
+        answer = subprocess.run([Path(__file__).with_name("available"), download], stdout=subprocess.PIPE, text=True)
+        if answer.returncode != 0:
+            pytest.skip(answer.stdout.strip())
 
 
 @pytest.fixture(autouse=True, scope="class")

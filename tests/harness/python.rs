@@ -8,6 +8,8 @@ use crate::cli::Output;
 use crate::prerequisites;
 
 /// Returns the interpreter that has the packages. Installs them on first use.
+///
+/// Panics if that fails, so a story first asks [`prerequisites::Download::is_available`].
 pub fn interpreter() -> &'static Path {
     static PYTHON: OnceLock<PathBuf> = OnceLock::new();
     PYTHON.get_or_init(|| prerequisites::packages("python").join("bin/python"))

@@ -2,6 +2,7 @@
 //! stop sequences, tools, thinking, and its own exceptions.
 
 use izar_tests::nodes::Site;
+use izar_tests::prerequisites::Download;
 use izar_tests::{python, tiny};
 use serde_json::{Value, json};
 
@@ -93,6 +94,9 @@ print(json.dumps(out))
 
 #[test]
 fn the_real_anthropic_client_calls_tools_and_reads_thinking() {
+    if !Download::Python.is_available() {
+        return;
+    }
     let _machine = izar_tests::shared();
     let mut site = Site::new(1, false);
     site.start_controllers();
@@ -126,6 +130,9 @@ fn the_real_anthropic_client_calls_tools_and_reads_thinking() {
 
 #[test]
 fn the_real_anthropic_client_gets_answers_and_its_own_exceptions() {
+    if !Download::Python.is_available() {
+        return;
+    }
     let _machine = izar_tests::shared();
     let mut site = Site::new(1, false);
     site.start_controllers();

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use izar_tests::cli::Output;
 use izar_tests::client::Client;
 use izar_tests::nodes::Site;
+use izar_tests::prerequisites::Download;
 use izar_tests::store::Store;
 use izar_tests::waiting::{SOON, until_true};
 use nix::sys::signal::Signal;
@@ -37,6 +38,9 @@ fn asked(client: &Client) -> u16 {
 
 #[test]
 fn a_cluster_can_be_restored_from_a_backup_in_a_store() {
+    if !Download::Python.is_available() {
+        return;
+    }
     let _machine = izar_tests::shared();
     let mut site = Site::new(3, false);
     let mut store = Store::start(&site.pki());
@@ -152,6 +156,9 @@ fn a_cluster_can_be_restored_from_a_backup_in_a_store() {
 
 #[test]
 fn errors_from_a_store_say_what_to_do() {
+    if !Download::Python.is_available() {
+        return;
+    }
     let _machine = izar_tests::shared();
     let mut site = Site::new(1, false);
     let mut store = Store::start(&site.pki());
@@ -233,6 +240,9 @@ fn errors_from_a_store_say_what_to_do() {
 
 #[test]
 fn an_interrupted_backup_leaves_nothing_in_a_store() {
+    if !Download::Python.is_available() {
+        return;
+    }
     let _machine = izar_tests::shared();
     let mut site = Site::new(1, false);
     let mut store = Store::start(&site.pki());

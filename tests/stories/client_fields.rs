@@ -4,6 +4,7 @@
 
 use izar_tests::binaries::repository;
 use izar_tests::nodes::Site;
+use izar_tests::prerequisites::Download;
 use izar_tests::python;
 use serde_json::{Value, json};
 
@@ -69,6 +70,9 @@ print(json.dumps(out))
 
 #[test]
 fn the_openai_client_sends_other_servers_fields_and_they_work() {
+    if !Download::Python.is_available() {
+        return;
+    }
     let _machine = izar_tests::shared();
     let mut site = Site::new(1, false);
     site.start_controllers();

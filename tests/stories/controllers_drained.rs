@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use izar_tests::cli::Admin;
 use izar_tests::client::Client;
 use izar_tests::cluster::{Cluster, Options};
+use izar_tests::prerequisites::Download;
 use izar_tests::process;
 use izar_tests::program::Program;
 use izar_tests::python;
@@ -128,6 +129,9 @@ fn leader(admin: &Admin) -> String {
 
 #[test]
 fn no_request_fails_while_controllers_are_drained_and_the_leader_is_stopped() {
+    if !Download::Python.is_available() {
+        return;
+    }
     let _machine = izar_tests::shared();
     let cluster = Options::echo(3, 1).start();
     cluster.wait_serving(3, "echo", 1);

@@ -5,6 +5,7 @@ use anyhow::Context;
 use izar_tests::client::Client;
 use izar_tests::cluster::Options;
 use izar_tests::nodes::Site;
+use izar_tests::prerequisites::Download;
 use izar_tests::python;
 use izar_tests::waiting::{self, SOON};
 use serde_json::{Value, json};
@@ -48,6 +49,9 @@ print(json.dumps(out))
 
 #[test]
 fn the_real_openai_client_gets_embeddings_in_either_format() {
+    if !Download::Python.is_available() {
+        return;
+    }
     let _machine = izar_tests::shared();
     let mut site = Site::new(1, false);
     site.start_controllers();
@@ -98,6 +102,9 @@ fn the_real_openai_client_gets_embeddings_in_either_format() {
 }
 
 pub fn a_newcomer_gets_a_model_for_embeddings_beside_the_one_for_chats() {
+    if !Download::Hub.is_available() {
+        return;
+    }
     let cluster = Options::model("smollm2-135m", 1, 1)
         .with_embeddings()
         .start();

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use izar_tests::client::Client;
 use izar_tests::cluster::Options;
+use izar_tests::prerequisites::Download;
 use izar_tests::program::Program;
 use izar_tests::python;
 
@@ -46,6 +47,9 @@ fn ask(program: &mut Program) -> u16 {
 
 #[test]
 fn idle_clients_keep_their_connection_and_lose_no_call_to_a_drain() {
+    if !Download::Python.is_available() {
+        return;
+    }
     let machine = izar_tests::shared();
     let cluster = Options::echo(3, 1).start();
     cluster.wait_serving(3, "echo", 1);

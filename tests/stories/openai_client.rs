@@ -4,6 +4,7 @@
 
 use izar_tests::client::Client;
 use izar_tests::nodes::Site;
+use izar_tests::prerequisites::Download;
 use izar_tests::{openai, python};
 use serde_json::{Value, json};
 
@@ -99,6 +100,9 @@ fn run(client: &Client, site: &Site, key: &str, what: &str) -> Value {
 }
 
 pub fn the_real_openai_client_gets_answers_and_its_own_exceptions() {
+    if !Download::Python.is_available() {
+        return;
+    }
     let mut site = Site::new(1, false);
     site.edit_config("c1", "[log]", "[limits]\nstream_silence_ms = 200\n\n[log]");
     site.start_controllers();

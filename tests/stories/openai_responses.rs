@@ -5,6 +5,7 @@
 //! every answer is the same each time.
 
 use izar_tests::nodes::Site;
+use izar_tests::prerequisites::Download;
 use izar_tests::{python, tiny};
 use serde_json::{Value, json};
 
@@ -74,6 +75,9 @@ print(json.dumps(out))
 
 #[test]
 fn the_real_openai_client_gets_responses() {
+    if !Download::Python.is_available() {
+        return;
+    }
     let _machine = izar_tests::shared();
     let mut site = Site::new(1, false);
     site.start_controllers();

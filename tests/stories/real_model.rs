@@ -4,6 +4,7 @@
 use izar_tests::cli;
 use izar_tests::client::Client;
 use izar_tests::cluster::{Cluster, Options};
+use izar_tests::prerequisites::Download;
 use serde_json::{Value, json};
 
 const CHAT: &str = "/v1/chat/completions";
@@ -19,6 +20,9 @@ fn ask(question: &str, stream: bool) -> Value {
 }
 
 pub fn the_small_model_knows_the_capital_of_france() {
+    if !Download::SmolLm2.is_available() {
+        return;
+    }
     let cluster = Options::model("smollm2-135m", 1, 1).start();
     let said = cluster.output();
     assert!(
@@ -56,6 +60,9 @@ pub fn the_small_model_knows_the_capital_of_france() {
 
 pub fn a_pulled_model_is_served_within_one_percent_of_its_quality() {
     const MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
+    if !Download::Hub.is_available() {
+        return;
+    }
     let cluster = Options::echo(1, 1).start();
     let izar = |arguments: &[&str]| cluster.admin().json(arguments).unwrap();
     izar(&["models", "pull", MODEL, "--name", "smol"]);

@@ -2,6 +2,7 @@
 //! answer, several choices, and log-probabilities.
 
 use izar_tests::cluster::{Cluster, Options};
+use izar_tests::prerequisites::Download;
 use izar_tests::python;
 use serde_json::{Value, json};
 
@@ -88,6 +89,9 @@ fn program(cluster: &Cluster) -> Value {
 }
 
 pub fn answers_have_the_requested_form_number_and_probabilities() {
+    if !Download::Python.is_available() || !Download::SmolLm2.is_available() {
+        return;
+    }
     let cluster = Options::model("smollm2-135m", 1, 1).start();
     let out = program(&cluster);
     forms(&out);

@@ -3,6 +3,7 @@
 
 use izar_tests::client::Client;
 use izar_tests::cluster::Options;
+use izar_tests::prerequisites::Download;
 use serde_json::{Value, json};
 
 const MODEL: &str = "smollm2-135m";
@@ -53,6 +54,9 @@ fn ask_all(clients: &[Client], questions: impl Iterator<Item = (u64, u64)>) -> u
 }
 
 pub fn a_computed_prefix_is_reused_on_either_of_two_agents() {
+    if !Download::SmolLm2.is_available() {
+        return;
+    }
     let cluster = Options::model(MODEL, 1, 2).start();
     cluster.admin().wait_ready(MODEL, 2);
     let first = cluster.client();

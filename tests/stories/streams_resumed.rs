@@ -5,6 +5,7 @@ use izar_tests::cli::Admin;
 use izar_tests::client::{Answer, Client};
 use izar_tests::cluster::Options;
 use izar_tests::openai;
+use izar_tests::prerequisites::Download;
 use izar_tests::process;
 use izar_tests::waiting::{SOON, until};
 use serde_json::{Value, json};
@@ -92,6 +93,9 @@ fn answering(admin: &Admin, count: usize) {
 
 #[test]
 fn streams_of_a_killed_controller_continue_on_another_exactly_once() {
+    if !Download::Python.is_available() {
+        return;
+    }
     let _machine = izar_tests::shared();
     let cluster = Options::echo(3, 2).start();
     cluster.deploy_echo("slow", 2, 50, 50);

@@ -9,6 +9,7 @@ use std::path::Path;
 use izar_tests::client::{Answer, Client};
 use izar_tests::cluster::Options;
 use izar_tests::nodes::Site;
+use izar_tests::prerequisites::Download;
 use izar_tests::{process, python, tiny};
 use serde_json::{Value, json};
 
@@ -119,6 +120,9 @@ fn run(client: &Client, ca: &Path) -> Value {
 
 #[test]
 fn the_real_openai_client_calls_tools_and_parses_answers() {
+    if !Download::Python.is_available() {
+        return;
+    }
     let _machine = izar_tests::shared();
     let site = start();
     deploy(&site, "tiny", None);

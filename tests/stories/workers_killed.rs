@@ -7,6 +7,7 @@ use izar_tests::client::Client;
 use izar_tests::cluster::{Cluster, Options, Process};
 use izar_tests::far::Far;
 use izar_tests::openai;
+use izar_tests::prerequisites::Download;
 use izar_tests::process;
 use izar_tests::waiting::{SOON, until, until_true};
 use serde_json::{Value, json};
@@ -171,6 +172,9 @@ fn answers_on_a_stopped_agent_continue_elsewhere_and_it_can_return() {
 
 /// The computing thread hangs while the process lives, so only the missing steps reveal it.
 pub fn an_answer_of_a_worker_that_hangs_in_a_step_continues_in_another() {
+    if !Download::SmolLm2.is_available() {
+        return;
+    }
     let cluster = Options::model("smollm2-135m", 1, 2).start();
     cluster.admin().wait_ready("smollm2-135m", 2);
     let client = cluster.client();
