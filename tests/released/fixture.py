@@ -9,9 +9,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from testbed import ROOT, Testbed
+import outside
+from testbed import CONTROLLERS, ROOT, Testbed
 
-RELEASES = {version: ROOT / "tests/released" / version for version in ("0.1.0", "0.2.0")}
+RELEASES = {version: ROOT / "tests/released" / version for version in ("0.1.0", "0.2.0", "0.3.0")}
 # Fields that describe running processes or a single request, not stored data.
 TRANSIENT = {"workers", "ready", "unplaced", "unmet", "here", "bytes_here"}
 # Losses, scores and log probabilities depend a little on the processor and the kernels.
@@ -28,10 +29,12 @@ class Query:
     # If set, only these fields of the response count.
     fields: list[str] | None = None
     answer: Any = None
+    # Fields of a command's answer, at any depth, that differ between runs or sites.
+    ignored: list[str] = dataclasses.field(default_factory=list)
 
     def ask(self, testbed: Testbed, node: str) -> Any:
         if self.key is None:
-            return testbed.admin(self.line, node)
+            return json.loads(testbed.izar(f"--json {self.line}", node), object_hook=self.stored_part)
         response = testbed.request(self.key, self.line, self.body, node)
         if not response.is_success:
             return {"status": response.status_code}
@@ -39,6 +42,12 @@ class Query:
             return {"status": response.status_code, "sha256": hashlib.sha256(response.content).hexdigest()}
         body = {name: value for name, value in response.json().items() if self.fields is None or name in self.fields}
         return {"status": response.status_code, "body": body}
+
+    def stored_part(self, fields: dict[str, Any]) -> dict[str, Any]:
+        if "incomplete" in fields:
+            # Usage has this gap only while the other site is out of reach.
+            fields["incomplete"] = [gap for gap in fields["incomplete"] if gap["reason"] != "other_site"]
+        return {name: value for name, value in fields.items() if name not in self.ignored}
 
 
 @dataclasses.dataclass
@@ -62,6 +71,7 @@ def unpack(testbed: Testbed, version: str) -> Fixture:
     testbed.issue_certificates()
     testbed.configure("a", partner="b")
     testbed.configure("b", partner="a")
+    outside.connect(testbed, *CONTROLLERS["a"], *CONTROLLERS["b"])
 
     fields = json.loads((RELEASES[version] / "answers.json").read_bytes())
     for name in ("both_sites", "site_a"):

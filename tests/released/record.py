@@ -2,7 +2,8 @@
 
     IZAR=RELEASED_PROGRAM python record.py NEW_FOLDER
 
-Run it once, in a checkout of the release. The fixture ends in the middle of its work, as after a power cut:
+Run it once, in a checkout of the release. It needs softhsm2, opensc, faketime, httpx and `clients/python`.
+The fixture ends in the middle of its work, as after a power cut:
 
 - a-c1 and a-c2 have all rows, and a-c3 has none, so it must replay the log;
 - site b has not received the last changes of site a;
@@ -18,17 +19,15 @@ import signal
 import struct
 import sys
 from pathlib import Path
-from typing import Any
 
+import level3
+import outside
 import surface
 import tiny_model
 from fixture import Fixture, Query, differences, export_trails, job_events, losses_after, pack
+from recording import KEEP, TESTBED, Recording
 from testbed import CONTROLLERS, ROOT, Failure, Testbed, hsm
 
-# Some absolute paths are stored. For every daemon, this one leads to the testbed, wherever that is.
-TESTBED = "/proc/self/cwd"
-# The longest time for which a tenant may keep conversations: ten years.
-KEEP = "--context-hours 87600"
 PACKED = [
     *["a-c1", "a-c2", "a-c3", "a-agent", "b-c1", "b-agent", "volume"],
     *["pki", "pepper", "master.key", "pin", "tokens"],
@@ -51,27 +50,29 @@ def main(target: Path) -> None:
     (target / "SHA256SUMS").write_text("".join(sums))
 
 
-class Recorder:
+class Recorder(Recording):
     """Stores something of every kind, and notes the queries that read it."""
-
-    def __init__(self, testbed: Testbed) -> None:
-        self.testbed = testbed
-        self.fixture = Fixture()
-        self.keys = self.fixture.keys
-        self.ids = self.fixture.ids
 
     def record(self) -> Fixture:
         self.create_hsm()
         self.start_sites()
+        level3.take_back_a_site(self)
         self.add_tenants()
         self.add_models()
-        self.add_refusals()
         self.add_conversations()
         self.add_documents()
         self.add_adapter()
         self.add_batch()
         self.add_image()
         self.add_removals()
+        level3.add_accounts(self)
+        level3.add_scaling(self)
+        level3.add_routes(self)
+        level3.add_guards(self)
+        level3.add_end_users(self)
+        level3.add_document_versions(self)
+        level3.erase_a_project(self)
+        self.add_refusals()
         self.leave_site_b_behind()
         self.back_up()
         self.record_answers()
@@ -90,10 +91,10 @@ class Recorder:
     def start_sites(self) -> None:
         """Site a begins with a restore. That seals an audit segment, and makes a-c3 a member without starting it."""
         testbed = self.testbed
-        testbed.issue_certificates()
+        level3.install_site_b_long_ago(testbed)
         testbed.configure("a", partner=None)
         testbed.start(*CONTROLLERS["a"])
-        testbed.wait_for_quorum("a-c1")
+        testbed.until("level 3", lambda: testbed.admin("level")["usable"] >= 3)
         testbed.izar("audit hold inquiry --reason 'an inquiry' --since 2020-01-01")
         backup = testbed.admin(f"backup --to {TESTBED}/first")["kept_as"]
         testbed.stop(*CONTROLLERS["a"])
@@ -103,9 +104,10 @@ class Recorder:
 
         testbed.configure("a", partner="b")
         testbed.configure("b", partner="a")
+        outside.connect(testbed, *CONTROLLERS["a"], *CONTROLLERS["b"])
         testbed.start("a-c1", "a-c2", "a-agent", "b-c1", "b-agent")
         self.settle()
-        testbed.until("level 2", lambda: testbed.admin("level")["usable"] >= 2)
+        testbed.until("level 3 at both sites", lambda: testbed.admin("level")["usable"] >= 3)
         testbed.izar("keys separation on")
         self.ids["audit key"] = testbed.izar("audit key").strip()
 
@@ -139,7 +141,7 @@ class Recorder:
         self.keys["rotated pair"] = f"{pair['access_key']}:{rotated['key']}"
 
         for line in ("tenants list", "projects list", "keys list", "filters show triage"):
-            self.fixture.both_sites.append(Query(line))
+            self.fixture.both_sites.append(Query(line, ignored=["last_used_ms"]))
         self.fixture.site_a += [Query("audit holds"), Query("audit key"), Query("pki revoked")]
 
     def add_models(self) -> None:
@@ -157,7 +159,8 @@ class Recorder:
         testbed.wait_for_models("a-c1", self.keys["desk"], "echo", "tiny")
         testbed.wait_for_models("b-c1", self.keys["desk"], "echo")
 
-        self.fixture.site_a.append(Query("models list"))
+        # An extra replica is given up if its agent starts late.
+        self.fixture.site_a.append(Query("models list", ignored=["scaling"]))
         for key, text in (("triage", "a mortgage"), ("triage", "并购计划"), ("scoped", "hello")):
             body = {"model": "assistant", "messages": [{"role": "user", "content": text}], "max_tokens": 20}
             self.fixture.both_sites.append(Query("POST /v1/chat/completions", self.keys[key], body, ["choices"]))
@@ -178,6 +181,13 @@ class Recorder:
             "models remove tiny",
             "filters remove desk",
             "audit release missing",
+            "models undeploy stopped",
+            "routes set echo busy",
+            "routes set circle canary",
+            "routes remove missing",
+            "guards set missing names",
+            "providers allow cloud missing",
+            "models scale busy 3",
         ):
             try:
                 self.testbed.izar(line)
@@ -208,7 +218,8 @@ class Recorder:
         self.fixture.both_sites.append(
             Query("POST /v1/responses", self.keys["desk"], more | {"store": False}, ["usage"])
         )
-        self.fixture.both_sites.append(Query("usage --project billing --from 2020-01-01 --to 2100-01-01"))
+        usage = "usage --project billing --from 2020-01-01 --to 2100-01-01"
+        self.fixture.both_sites.append(Query(usage, ignored=["incomplete"]))
         self.fixture.site_a.append(Query(f"audit texts {turn['request_id']}"))
         self.fixture.site_a.append(Query(f"audit search --request {turn['request_id']}"))
 
@@ -251,9 +262,11 @@ class Recorder:
         lines = "\n".join(json.dumps(line | {"custom_id": name}) for name in ("first", "第二"))
         file = self.upload("research", "requests.jsonl", lines, "batch")
         body = {"input_file_id": file, "endpoint": line["url"], "completion_window": "24h"}
+        body["output_expires_after"] = level3.LIFETIME
         batch = "/v1/batches/" + self.testbed.api(key, "POST /v1/batches", body)["id"]
         output = self.testbed.until("the batch", lambda: self.testbed.api(key, f"GET {batch}")["output_file_id"])
         self.read("research", batch)
+        self.read("research", f"/v1/files/{output}")
         self.read("research", f"/v1/files/{output}/content")
 
     def add_image(self) -> None:
@@ -292,13 +305,16 @@ class Recorder:
         self.testbed.izar(f"keys revoke {self.ids['revoked']}")
         self.read("revoked", "/v1/models")
         self.respond("desk")
+        self.testbed.izar("routes weights canary echo=50 busy=50")
 
     def back_up(self) -> None:
-        """The backup is older than an erasure, which a restore must repeat from the list beside it."""
+        """The backup is older than two erasures, which a restore must repeat from the list beside it."""
         testbed = self.testbed
+        self.respond("support", user="late")
         self.ids["backup"] = Path(testbed.admin(f"backup --to {TESTBED}/backups --with-models")["kept_as"]).name
         self.ids["tenant backup"] = Path(testbed.admin(f"tenants backup clinic --to {TESTBED}/backups")["kept_as"]).name
         testbed.api(self.keys["desk"], f"DELETE /v1/responses/{self.ids['erased response']}")
+        testbed.izar("contexts remove support --user late --yes")
         testbed.izar(f"backup --to {TESTBED}/backups --incremental")
 
     def record_answers(self) -> None:
@@ -328,32 +344,6 @@ class Recorder:
         self.ids["provisional turn"] = response.headers["X-Request-Id"]
         testbed.stop("a-agent")
         testbed.stop("a-c1", how=signal.SIGKILL)
-
-    def settle(self) -> None:
-        self.testbed.wait_for_partner("a-c1")
-        self.testbed.wait_for_partner("b-c1")
-        self.testbed.wait_for_quorum("a-c1")
-
-    def read(self, key: str, path: str) -> None:
-        self.fixture.both_sites.append(Query(f"GET {path}", self.keys[key]))
-
-    def create_key(self, name: str, options: str) -> Any:
-        created = self.testbed.admin(f"keys create {options}")
-        self.keys[name] = created["key"]
-        self.ids[name] = created["id"]
-        return created
-
-    def respond(self, key: str, node: str = "a-c1", **fields: Any) -> str:
-        body = {"model": "echo", "input": f"A question to {node}.", "max_output_tokens": 4, **fields}
-        response: str = self.testbed.api(self.keys[key], "POST /v1/responses", body, node)["id"]
-        self.read(key, f"/v1/responses/{response}")
-        return response
-
-    def upload(self, key: str, name: str, text: str, purpose: str) -> str:
-        files = {"file": (name, text.encode())}
-        file: str = self.testbed.api(self.keys[key], "POST /v1/files", data={"purpose": purpose}, files=files)["id"]
-        self.read(key, f"/v1/files/{file}/content")
-        return file
 
     def tune(self, epochs: int) -> str:
         settings = {"n_epochs": epochs, "batch_size": 1, "rank": 2, "learning_rate_multiplier": 8}

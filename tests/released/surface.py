@@ -7,6 +7,7 @@ Each is one line, which begins with its kind: `command izar dev --model`, `setti
 import re
 from collections.abc import Iterator
 
+import outside
 from testbed import PROGRAMS, ROOT, Failure, Testbed
 
 NODE = "b-c1"
@@ -14,8 +15,10 @@ DAEMONS = ("izar-controller", "izar-agent")
 # Help texts leave it out, but a systemd unit runs it.
 HIDDEN_COMMAND = "izar-agent repair-helper"
 # The routes that an earlier /openapi.json leaves out are in these files of controller/.
-API_SOURCES = ("api/src/routes.rs", "api/src/signed.rs", "api/src/signed/chat.rs")
+API_SOURCES = ("api/src/routes.rs", "api/src/signed.rs", "api/src/signed/chat.rs", "api/src/ollama.rs")
 ADMIN_SOURCES = ("admin/src/control/routes.rs",)
+# DeepSeek's paths are rewritten before routing, so no list has them.
+REWRITTEN_PATHS = ("/chat/completions", "/models", "/user/balance", "/beta/completions", "/anthropic/v1/messages")
 
 
 def discover() -> set[str]:
@@ -23,7 +26,7 @@ def discover() -> set[str]:
     with Testbed() as testbed:
         build = Build(testbed)
         names = build.listed()
-        api_paths = {*build.documented_paths(), *paths_in(API_SOURCES), "/console"}
+        api_paths = {*build.documented_paths(), *paths_in(API_SOURCES), *REWRITTEN_PATHS, "/console"}
         for kind, paths in (("api", api_paths), ("admin", paths_in(ADMIN_SOURCES))):
             for path in paths:
                 pattern = re.sub(r"\{.*?\}", "{}", path)
@@ -51,6 +54,7 @@ class Build:
         with (testbed.folder / f"{NODE}.toml").open("a") as config:
             # Nothing listens there, but the setting brings its metric.
             config.write(f'cache.redis = "redis://{testbed.address(NODE, "redis")}"\n')
+        outside.connect(testbed, NODE)
         testbed.start(NODE, "b-agent")
         testbed.wait_for_quorum(NODE)
         testbed.until("site b to work alone", lambda: testbed.izar("sites declare-lost a", NODE))
@@ -116,17 +120,21 @@ class Build:
         """A metric with labels appears when it is first counted, so this causes one of everything."""
         testbed = self.testbed
         (testbed.folder / "words.txt").write_text("[greetings] flag\nhello\n")
+        testbed.until("level 3", lambda: testbed.admin("level", NODE)["usable"] >= 3)
         for line in (
             "models import --echo --name echo --next-ms 5",
-            "models deploy echo",
+            "models deploy echo --max-replicas 2",
+            "routes set chat echo --fallback cloud/large",
+            "guards set default names",
             "filters set default words.txt",
-            "projects set default --cache repeatable --deadline-ms 300000",
+            "projects set default --cache repeatable --deadline-ms 300000 --calls-per-day 1000",
         ):
             testbed.izar(line, NODE)
         testbed.wait_for_models(NODE, self.key, "echo")
 
         body = {"model": "echo", "prompt": "hello", "max_tokens": 20, "temperature": 0}
         testbed.api(self.key, "POST /v1/completions", body, NODE)
+        testbed.api(self.key, "POST /v1/completions", body | {"model": "chat", "prompt": "routed"}, NODE)
         testbed.request("wrong", "POST /v1/completions", body, NODE)
         # The first answer has taught the queue that this deadline cannot be met.
         testbed.izar("projects set default --deadline-ms 1", NODE)

@@ -233,3 +233,30 @@ class SecondUnfinished(Second, Unfinished):
 
 class SecondRestored(Second, Restored):
     pass
+
+
+class Third:
+    VERSION = "0.3.0"
+    MODELS = ("echo", "tiny", "sight", "busy")
+
+
+class ThirdFiles(Third, Files):
+    pass
+
+
+class ThirdRestarted(Third, Restarted):
+    pass
+
+
+class ThirdUnfinished(Third, Unfinished):
+    pass
+
+
+class ThirdRestored(Third, Restored):
+    def test_the_backups_alone_give_the_released_answers(self):
+        super().test_the_backups_alone_give_the_released_answers()
+        # An end user's name must still find what the release stored under its digest.
+        self.testbed.izar("contexts remove support --user 顾客 --yes")
+        for name in ("user's response", "user's background response"):
+            response = self.testbed.request(self.keys["support"], f"GET /v1/responses/{self.ids[name]}")
+            self.assertEqual(response.status_code, 404, name)
