@@ -10,7 +10,8 @@ from collections.abc import Iterator
 
 from testbed import CONTROLLERS, Testbed
 
-CHAT = {"model": "echo", "messages": [{"role": "user", "content": "hello"}], "max_tokens": 20}
+# `chat` is a route.
+CHAT = {"model": "chat", "user": "teller", "messages": [{"role": "user", "content": "hello"}], "max_tokens": 20}
 
 
 class Load:
@@ -72,7 +73,7 @@ class Load:
     def converse(self, node: str) -> None:
         """Conversations have two turns, so that they never outgrow the context."""
         previous = self.last_turns.pop(node, None)
-        body = {"model": "echo", "input": "hi", "max_output_tokens": 16, "previous_response_id": previous}
-        answer = self.testbed.api(self.key, "POST /v1/responses", {**body, "store": True}, node)
+        body = {"model": "chat", "input": "hi", "max_output_tokens": 16, "previous_response_id": previous}
+        answer = self.testbed.api(self.key, "POST /v1/responses", {**body, "store": True, "user": node}, node)
         if previous is None:
             self.last_turns[node] = answer["id"]

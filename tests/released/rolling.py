@@ -11,6 +11,8 @@ import sys
 import time
 from pathlib import Path
 
+import outside
+from controls import Controls
 from fixture import export_trails
 from load import Load
 from testbed import CONTROLLERS, PROGRAMS, Failure, Testbed
@@ -19,7 +21,7 @@ AGENTS = {"a": ["a-agent", "a-second-agent"], "b": ["b-agent"]}
 ALL_CONTROLLERS = CONTROLLERS["a"] + CONTROLLERS["b"]
 # In the order of upgrade.yml, which is also that of a rollback.
 NODES = CONTROLLERS["a"] + AGENTS["a"] + CONTROLLERS["b"] + AGENTS["b"]
-OLD_LEVEL, NEW_LEVEL = 2, 3
+OLD_LEVEL, NEW_LEVEL = 3, 4
 # Longer than a restarted controller waits for its agents before it agrees to a level.
 SETTLE_S = 13
 
@@ -122,6 +124,7 @@ class Sites(Testbed):
         self.issue_certificates()
         self.configure("a", partner="b")
         self.configure("b", partner="a")
+        outside.connect(self, *ALL_CONTROLLERS)
         first, second = AGENTS["a"]
         self.izar(f"pki issue --cluster fixture --out tls --role agent --site a --node {second}")
         (self.folder / f"{second}.toml").write_text((self.folder / f"{first}.toml").read_text().replace(first, second))
@@ -139,6 +142,7 @@ class Sites(Testbed):
         self.wait_for_partner("a-c1")
         for site in CONTROLLERS:
             self.wait_until_serving(site)
+        self.controls = Controls(self, self.key)
         self.load = Load(self, self.key)
         self.callback(self.load.stop)
 
@@ -178,6 +182,8 @@ class Sites(Testbed):
         self.api(self.officer, f"POST /admin/v1/keys/{created['id']}/revoke", None, node)
         assert self.request(created["key"], "GET /v1/files", node=node).status_code == 401
         self.assert_refused("models undeploy nothing", "no deployment")
+        self.controls.check(node)
+        self.controls.change(node)
 
     def lose_disk(self, node: str, programs: Path) -> None:
         with self.load.avoiding(node):
@@ -231,6 +237,7 @@ class Sites(Testbed):
         """Every controller signs its trail, and both builds verify it against the checkpoints of all the others."""
         audit_key = self.izar("audit key").strip()
         for node in ALL_CONTROLLERS:
+            self.controls.check(node)
             folder = export_trails(self, node, audit_key)
             self.run(self.old / "izar", "audit", "verify", folder, "--key", audit_key)
         self.until("the sites to agree", lambda: self.izar("sites compare"))

@@ -1,0 +1,73 @@
+"""Routes, a hosted model, a guard and end users that the release sets up, and that rolling.py keeps using."""
+
+import json
+from typing import Any
+
+import httpx
+from outside import BLOCKED_NAME, HOSTED_ANSWER
+from testbed import Testbed
+
+# One controller of each site.
+WITNESSES = ("a-c1", "b-c1")
+
+
+class Controls:
+    """They apply to the project `default`, so all of the load passes the route `chat` and the guard."""
+
+    def __init__(self, testbed: Testbed, key: str) -> None:
+        self.testbed = testbed
+        self.key = key
+        self.weight = 1
+        (testbed.folder / "numbers.txt").write_text("[cards] block bank-card\n")
+        for line in (
+            "models deploy echo --name stopped --replicas 0 --max-replicas 2",
+            "routes set chat echo=1 stopped=1 --fallback echo",
+            "routes set public cloud/large",
+            "providers allow cloud default",
+            "guards set default names",
+            "filters set default numbers.txt",
+        ):
+            testbed.izar(line)
+        self.kept = self.respond("regular", "a-c1")
+        self.to_erase = self.respond("leaver", "a-c1")
+        testbed.wait_for_partner("a-c1")
+
+    def check(self, node: str) -> None:
+        """A controller obeys the settings that the release has stored, and finds its user's turn."""
+        for text in (BLOCKED_NAME, "4111 1111 1111 1111"):
+            refusal = self.chat("chat", text, node)
+            assert refusal.status_code == 400 and "content_filter" in refusal.text, (node, refusal.text)
+        hosted = self.chat("public", "hello", node)
+        assert HOSTED_ANSWER in hosted.text, (node, hosted.text)
+        exported = json.loads(self.testbed.izar("contexts export default --user regular", node))
+        assert exported["messages"][-1]["content"] == self.kept["output"][0]["content"][0]["text"], (node, exported)
+
+    def change(self, node: str) -> None:
+        """Changes a route and a guard, and erases the turn that a user stored before the last restart."""
+        testbed = self.testbed
+        erased = f"GET /v1/responses/{self.to_erase['id']}"
+        testbed.api(self.key, erased, node=node)
+        self.weight += 1
+        fails_open = self.weight % 2 == 0
+        testbed.izar(f"routes weights chat stopped={self.weight}", node)
+        testbed.izar(f"guards set trial names {'--fail-open' if fails_open else ''}", node)
+        testbed.izar("contexts remove default --user leaver --yes", node)
+        testbed.wait_for_partner(node)
+
+        for witness in WITNESSES:
+            testbed.wait_for_quorum(witness)
+            routes = {route["name"]: route for route in testbed.admin("routes list", witness)}
+            assert [target["weight"] for target in routes["chat"]["targets"]] == [1, self.weight], (witness, routes)
+            guards = {guard["project"]: guard for guard in testbed.admin("guards list", witness)["guards"]}
+            assert guards["trial"]["fails_open"] == fails_open, (witness, guards)
+            assert testbed.request(self.key, erased, node=witness).status_code == 404, witness
+        self.to_erase = self.respond("leaver", node)
+        testbed.wait_for_partner(node)
+
+    def chat(self, model: str, text: str, node: str) -> httpx.Response:
+        body = {"model": model, "messages": [{"role": "user", "content": text}], "max_tokens": 4}
+        return self.testbed.request(self.key, "POST /v1/chat/completions", body, node)
+
+    def respond(self, user: str, node: str) -> Any:
+        body = {"model": "chat", "input": "hello", "max_output_tokens": 4, "user": user}
+        return self.testbed.api(self.key, "POST /v1/responses", body, node)
