@@ -56,9 +56,14 @@ public class JavaHttp {
 
     /** The status, or why there is none. */
     static CompletableFuture<String> send(HttpClient client, HttpRequest.Builder request) {
-        return client.sendAsync(request.build(), HttpResponse.BodyHandlers.discarding())
+        return client.sendAsync(request.build(), HttpResponse.BodyHandlers.ofString())
             .orTimeout(5, TimeUnit.MINUTES)
-            .handle((response, error) -> error == null ? String.valueOf(response.statusCode()) : error.toString());
+            .handle((response, error) -> error == null ? outcome(response) : error.toString());
+    }
+
+    /** No test expects a server error, so its body is kept for the report. */
+    static String outcome(HttpResponse<String> response) {
+        return response.statusCode() + (response.statusCode() < 500 ? "" : " " + response.body());
     }
 
     static void check(String name, int status, List<CompletableFuture<String>> answers) {
