@@ -2,6 +2,7 @@
 """Times `izar knowledge read` against pdftotext, and on files of ten times the size.
 
     tests/bench/documents.py [--izar target/release/izar]
+    tests/bench/documents.py --against OTHER/izar   compares two builds instead, in turns
 
 Needs LibreOffice Writer and Calc, a Chinese font, and poppler-utils. Times are processor time, the best of five.
 """
@@ -10,6 +11,7 @@ import argparse
 import os
 import pathlib
 import random
+import statistics
 import subprocess
 import tempfile
 
@@ -57,12 +59,23 @@ def make(folder: pathlib.Path, divisor: int) -> list[pathlib.Path]:
     return files
 
 
+def compare(ours: list[str], theirs: list[str], files: list[pathlib.Path]) -> None:
+    for file in files:
+        speeds = [measure(*theirs, file)[0] / measure(*ours, file)[0] for _ in range(3)]
+        print(f"{file.suffix:6} {statistics.median(speeds):.2f} x the speed of the other build")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--izar", default="target/release/izar")
-    read = [parser.parse_args().izar, "knowledge", "read"]
+    parser.add_argument("--against")
+    options = parser.parse_args()
+    read = [options.izar, "knowledge", "read"]
     with tempfile.TemporaryDirectory() as name:
         folder = pathlib.Path(name)
+        if options.against:
+            compare(read, [options.against, *read[1:]], make(folder, 10))
+            return
         for small, large in zip(make(folder, 10), make(folder, 1), strict=True):
             seconds, memory = measure(*read, large)
             growth = seconds / measure(*read, small)[0]
