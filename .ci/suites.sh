@@ -317,7 +317,7 @@ suite_install() {
     tests/deploy/install "$@" || missed
 }
 
-pieces_bare_metal() { echo guides servers; }
+pieces_bare_metal() { echo guides servers ansible-2.14 ansible-2.19; }
 suite_bare_metal() {
     need_release_tools
     need_programs
@@ -330,6 +330,7 @@ suite_bare_metal() {
     # and a second site.
     local form=(--short)
     [ -z "$long" ] || form=()
+    [[ $1 != ansible-* ]] || form=(--ansible "${1#ansible-}")
     tests/deploy/bare_metal/prove --bin "$programs" "${form[@]}" || missed
 }
 
