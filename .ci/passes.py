@@ -65,7 +65,7 @@ def main() -> None:
 def show(pieces: list[str]) -> None:
     for piece, last in queue(pieces):
         passed = f"passed at {last.commit} on {last.time:%Y-%m-%d}" if last else "no recorded pass"
-        print(f"{piece:22} allow {needed_s(piece, last):4} s  {passed}")
+        print(f"{piece:23} allow {needed_s(piece, last):4} s  {passed}")
 
 
 def queue(pieces: list[str]) -> list[tuple[str, Pass | None]]:
@@ -143,12 +143,16 @@ def building_s(log: Path) -> int:
 
 
 def read() -> dict[str, Pass]:
+    if not PASSES.exists():
+        sys.exit(f"{PASSES} is missing; restore it from git")
     passes = {}
-    for number, line in enumerate(PASSES.read_text().splitlines(), 1):
+    for number, line in enumerate(PASSES.read_text(errors="replace").splitlines(), 1):
         if not line or line.startswith("#"):
             continue
         try:
             piece, commit, time, seconds = line.split()
+            if not (re.fullmatch("[0-9a-f]+", commit) and seconds.isdigit()):
+                raise ValueError
             passes[piece] = Pass(commit, datetime.fromisoformat(time), int(seconds))
         except ValueError:
             sys.exit(f"{PASSES}:{number}: expected a piece, a commit, a time and seconds; delete this line")
@@ -162,7 +166,7 @@ def write(piece: str, new: Pass) -> None:
         fcntl.flock(folder, fcntl.LOCK_EX)
         lines = [line for line in PASSES.read_text().splitlines() if line.startswith("#")]
         for name, last in sorted((read() | {piece: new}).items()):
-            lines.append(f"{name:22} {last.commit} {last.time:%Y-%m-%dT%H:%M:%SZ} {last.duration_s:5}")
+            lines.append(f"{name:23} {last.commit} {last.time:%Y-%m-%dT%H:%M:%SZ} {last.duration_s:5}")
         draft = PASSES.with_suffix(".txt.new")
         draft.write_text("\n".join(lines) + "\n")
         draft.replace(PASSES)

@@ -12,13 +12,24 @@ DEFAULT_SUITES=(units lint alerts dependencies workflows translations runner tes
 LONG_SUITES=(slow long-guides clients simulation fuzz memory llama open-webui engines objects playbooks operators sites upgrade install bare-metal containers kubernetes gpu cuda-release gpu-servers)
 # These need more of the internet than the package registries.
 ONLINE_SUITES=(advisories)
+# These need neither crates nor room for a build.
+UNCOMPILED_SUITES=(units lint alerts workflows translations runner playbooks)
 
 # What was prepared already.
-built='' programs=${IZAR_PROGRAMS:+$(realpath "$IZAR_PROGRAMS")}
+built='' programs=${IZAR_PROGRAMS:+$(realpath -m "$IZAR_PROGRAMS")}
 
 # prepare SUITE...
 prepare() {
+    [[ -z $programs || -x $programs/izar ]] || refuse "IZAR_PROGRAMS names $programs, which has no program izar"
     need_toolchains
+    local piece
+    for piece; do
+        [[ -z $programs || $piece == tests ]] || continue
+        [[ " ${UNCOMPILED_SUITES[*]} " != *" $piece "* ]] || continue
+        check_disk "$(unbuilt_mib "$WORKSPACE_MIB")" "$ALL_TESTS_MIB"
+        check_crates --workspace
+        break
+    done
     cargo fmt --version >/dev/null 2>&1 || rustup component add rustfmt
     cargo clippy --version >/dev/null 2>&1 || rustup component add clippy
     if [[ " $* " == *" tests "* ]]; then

@@ -120,12 +120,29 @@ class Runner(unittest.TestCase):
         self.assertIn("no piece fits", self.shell(".ci/run --stalest 9", 2))
 
     def test_a_damaged_file_is_reported_before_a_piece_runs(self):
-        self.file.write_text("<<<<<<< HEAD\n")
-        for arguments in ("cut", "--stalest 10"):
-            self.assertRegex(self.shell(f".ci/run {arguments}", 1), r"^\.ci/passes.txt:1: .*\n$")
+        for damage in (b"<<<<<<< HEAD\n", b"\xff\xfe", b"whole 0123 2001-01-01T00:00:00Z -5"):
+            self.file.write_bytes(damage)
+            for arguments in ("cut", "--stalest 10"):
+                self.assertRegex(self.shell(f".ci/run {arguments}", 1), r"^\.ci/passes.txt:1: .*\n$")
+        self.file.unlink()
+        self.assertIn("is missing", self.shell(".ci/run cut", 1))
 
 
 class RealSuites(unittest.TestCase):
+    def test_an_unfit_machine_gets_one_message_before_the_build(self):
+        # Functions stand in for programs. Cargo always fails, so that nothing is ever built.
+        script = 'cargo() { echo "failed to download" >&2; false; }; df() { echo 999999; }; export -f cargo df'
+        for fault, message in (
+            ("rustc() { echo rustc 1.80.1; }; export -f rustc", "Rust .* has 1.80.1"),
+            ("df() { echo 50; }", "too little disk space"),
+            ("export IZAR_PROGRAMS=absent", "IZAR_PROGRAMS names .*absent"),
+            (":", "Cargo cannot download .*\n"),
+        ):
+            line = ["bash", "-c", f"unset IZAR_PROGRAMS; {script}; {fault}; .ci/run chaos"]
+            done = subprocess.run(line, cwd=ROOT, capture_output=True, text=True)
+            self.assertEqual(done.returncode, 1, done.stderr)
+            self.assertRegex(done.stdout + done.stderr, f"^{message}.*\n$")
+
     def test_the_list_names_every_suite_as_the_nightly_workflow_reads_it(self):
         listed = subprocess.check_output(".ci/run --list | cut -d: -f2", shell=True, cwd=ROOT, text=True)
         defined = re.findall(r"(?m)^suite_(\w+)", (ROOT / ".ci/suites.sh").read_text())

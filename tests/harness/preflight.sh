@@ -1,6 +1,10 @@
 # shellcheck shell=bash
 # Checks that end a run with one message, before the long build. They run in the repository's root.
 
+# Disk space for the programs, for them with every test, and for the data of a few or of all tests.
+# shellcheck disable=SC2034 # For the callers of check_disk.
+PROGRAMS_MIB=5000 WORKSPACE_MIB=10000 FEW_TESTS_MIB=300 ALL_TESTS_MIB=2000
+
 check_rust() {
     local needed found
     needed=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
@@ -26,7 +30,7 @@ check_crates() {
     local said
     said=$(cargo tree --locked --quiet "$@" 2>&1 >/dev/null) && return
     grep -qiE 'download|network|registry' <<<"$said" || refuse "$said"
-    refuse "Cargo cannot download from crates.io or its mirror; check the network and ~/.cargo/config.toml:
+    refuse "Cargo cannot download from crates.io or its mirror; check the network and Cargo's config.toml:
 ${said##*$'\n'}"
 }
 
@@ -44,6 +48,13 @@ check_disk() {
     reserve_mib=$(reserve_mib "$(disk_mib size "$temporary")")
     check_free "$temporary" $((build_mib + $2 + reserve_mib)) \
         ", including $reserve_mib MiB that Izar leaves free; free some, or set TMPDIR"
+}
+
+# Estimates what a build of this size will add to the disk.
+unbuilt_mib() {
+    local built
+    built=$(du -sm "${CARGO_TARGET_DIR:-target}/debug" 2>/dev/null | cut -f 1) || true
+    echo $(($1 > built ? $1 - built : 0))
 }
 
 # check_free FOLDER NEEDED_MIB ADVICE

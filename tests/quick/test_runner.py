@@ -80,8 +80,10 @@ class Runner(unittest.TestCase):
 
     def test_unknown_arguments_are_refused(self):
         self.assertIn("it has: both stories alone\n", self.run_tests("slow bot", 2))
+        usage = self.run_tests("--help")
+        self.assertIn("tests/run [--strict] all", usage)
         for words in ("everything", "all --strict", "slow both stories"):
-            self.assertIn("tests/run [--strict] all", self.run_tests(words, 2))
+            self.assertEqual(self.run_tests(words, 2), f"unknown arguments '{words}'\n{usage}")
             self.assertEqual(self.calls, "")
 
     def test_arguments_build_and_install_only_what_they_name(self):
