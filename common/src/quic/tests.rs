@@ -349,7 +349,8 @@ async fn a_peer_without_a_common_schema_is_told_why_it_is_refused() {
     )
     .await
     .unwrap();
-    let reason = "the peer speaks schemas 900 to 901, this node 1 to 3";
+    let newest = crate::wire::level::NEWEST;
+    let reason = &format!("the peer speaks schemas 900 to 901, this node 1 to {newest}");
     assert_eq!(
         welcome,
         Welcome::Refused {
