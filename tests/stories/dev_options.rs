@@ -1,9 +1,24 @@
 //! A developer serves a model folder with `izar dev`, and chooses its precision and limits. Workers
 //! get the developer's environment, which is how they find the libraries of a card.
 
+use std::path::Path;
+
 use izar_tests::binaries::repository;
 use izar_tests::cluster::Options;
 use serde_json::json;
+
+#[test]
+fn commands_find_the_cluster_as_soon_as_its_ready_file_appears() {
+    let _machine = izar_tests::shared();
+    let cluster = Options::echo(1, 1).start();
+    let (_, runtime_folder) = &cluster.environment()[0];
+    let link = Path::new(runtime_folder).join("izar-dev");
+
+    let linked = link.symlink_metadata().unwrap().modified().unwrap();
+    let written = link.metadata().unwrap().modified().unwrap();
+    assert!(linked <= written, "the link came after the ready file");
+    cluster.finish(&[]);
+}
 
 #[test]
 fn the_options_and_the_environment_of_izar_dev_reach_the_worker() {

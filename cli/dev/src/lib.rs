@@ -306,10 +306,11 @@ async fn serve(
         sites: layout.first_controllers().map(site).collect(),
         processes: Vec::new(),
     };
+    // A script may run its first command as soon as the ready file appears.
+    if let Err(error) = running::note(&file) {
+        eprintln!("izar: other commands cannot find this cluster by themselves: {error:#}");
+    }
     let written = |ready: &Ready| {
-        if let Err(error) = running::note(&file) {
-            eprintln!("izar: other commands cannot find this cluster by themselves: {error:#}");
-        }
         if json {
             return show::json_line(ready);
         }
