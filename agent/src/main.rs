@@ -14,7 +14,7 @@ use clap::{Parser, Subcommand};
 use izar_agent::checked::checked;
 use izar_agent::config::Config;
 use izar_agent::daemon::Daemon;
-use izar_common::{logging, secrecy, service};
+use izar_common::{descriptors, logging, secrecy, service};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
@@ -92,13 +92,15 @@ enum Command {
 fn main() -> ExitCode {
     secrecy::no_core_files();
     izar_kernels::cuda::set_environment();
-    match run(Arguments::parse()) {
+    let status = match run(Arguments::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("izar-agent: {error:#}");
+            logging::print(format_args!("izar-agent: {error:#}"));
             ExitCode::FAILURE
         }
-    }
+    };
+    log::logger().flush();
+    status
 }
 
 fn run(mut arguments: Arguments) -> anyhow::Result<()> {
@@ -169,7 +171,9 @@ fn daemon(config: &Path, arguments: &Arguments) -> anyhow::Result<()> {
         return Ok(());
     }
     secrecy::no_onlookers();
-    logging::init(config.log.level.as_deref());
+    logging::init_daemon(config.log.level.as_deref());
+    // Workers inherit it. One for an external engine has a connection for each job.
+    descriptors::raise_limit(0);
     let threads = std::thread::available_parallelism().map_or(1, |cores| {
         (cores.get() / CORES_EACH).clamp(1, RUNTIME_THREADS)
     });

@@ -8,6 +8,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 
+use crate::descriptors;
 use crate::tasks::spawn_blocking;
 
 /// Who may read a new file.
@@ -35,11 +36,9 @@ pub fn write(path: &Path, content: &[u8], readers: Readers) -> io::Result<()> {
     };
     let partial = path.with_added_extension("new");
     let _ = fs::remove_file(&partial);
-    let mut file = File::options()
-        .write(true)
-        .create_new(true)
-        .mode(mode)
-        .open(&partial)?;
+    let mut options = File::options();
+    options.write(true).create_new(true).mode(mode);
+    let mut file = descriptors::retry(|| options.open(&partial))?;
 
     let written = file
         .write_all(content)
@@ -53,7 +52,7 @@ pub fn write(path: &Path, content: &[u8], readers: Readers) -> io::Result<()> {
 /// Puts the complete file `new` in the place of `path`, which need not exist. If `new` is a folder,
 /// the caller has synced the files in it.
 pub fn replace(new: &Path, path: &Path) -> io::Result<()> {
-    File::open(new)?.sync_all()?;
+    descriptors::retry(|| File::open(new))?.sync_all()?;
     fs::rename(new, path)?;
     sync_parent(path)?;
     if new.parent() != path.parent() {
@@ -86,7 +85,7 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
 
 /// Makes the names in a folder durable.
 pub fn sync_folder(folder: &Path) -> io::Result<()> {
-    File::open(folder)?.sync_all()
+    descriptors::retry(|| File::open(folder))?.sync_all()
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@
 //! - `config`, `logging`, `events`: configuration files and logs.
 //! - `service`, `vitals`, `disk`, `secrecy`: running under systemd, detecting hanging loops and full
 //!   disks, keeping memory private.
+//! - `descriptors`: keeps file descriptors for storage.
 //! - `tasks`, `incidents`: the supervisor of tasks, and faults that the process has survived.
 //! - `controllers`: follows the addresses of a site's controllers.
 //! - `priority`: threads that give way to requests.
@@ -26,6 +27,7 @@ pub mod checked;
 pub mod clock;
 pub mod config;
 pub mod controllers;
+pub mod descriptors;
 pub mod disk;
 pub mod draft;
 pub mod durable;

@@ -5,16 +5,28 @@
 //! breaks in messages and values are escaped, so that a name from outside cannot forge a record.
 //! Callers must never log prompts, answers or keys. An API key that a user typed into a name is
 //! redacted here.
+//!
+//! Whatever reads the log may stall, so a thread of its own writes it, from a bounded queue. Call
+//! `log::logger().flush()` before the process ends.
 
+mod journal;
+mod queue;
+
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fmt::{Display, Write as _};
-use std::io::Write as _;
+use std::io::{self, Write as _};
+use std::panic::PanicHookInfo;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 
 use jiff::Timestamp;
 use log::kv::{Key, Value, VisitSource};
 use log::{Level, LevelFilter, Log, Metadata, Record};
 use systemd_journal_logger::{JournalLog, connected_to_journal};
 
-use crate::key_text;
+use crate::{key_text, tasks};
+use journal::OwnedRecord;
+use queue::Queue;
 
 /// Libraries whose records at INFO and below only interest their authors.
 const NOISY: [&str; 10] = [
@@ -41,7 +53,42 @@ const MESSAGE_ID: &str = "message_id";
 /// Set for a child whose standard error is a pipe to a parent under journald. Its records go to both.
 pub const JOURNAL_VARIABLE: &str = "IZAR_LOG_TO_JOURNAL";
 
-/// Sends the process's records to the journal or to standard error.
+/// How long a process that ends or panics waits for its last records to be written.
+const FLUSH_WITHIN: Duration = Duration::from_secs(1);
+
+static QUEUE: Queue<Entry> = Queue::new();
+/// Whether standard error goes through the queue, as the journal's records always do.
+static QUEUES_STDERR: AtomicBool = AtomicBool::new(false);
+
+/// Standard error, which never blocks after [`init_daemon`]. Write whole lines: each write is kept or
+/// dropped as a whole.
+pub struct Stderr;
+
+impl io::Write for Stderr {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if QUEUES_STDERR.load(Relaxed) {
+            QUEUE.push(Entry::Text(bytes.to_vec()), bytes.len());
+        } else {
+            io::stderr().write_all(bytes)?;
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        QUEUE.flush(FLUSH_WITHIN);
+        Ok(())
+    }
+}
+
+/// Like [`init`], and keeps a stalled reader of standard error from blocking records and panics.
+pub fn init_daemon(level: Option<&str>) {
+    QUEUES_STDERR.store(true, Relaxed);
+    init(level);
+    std::panic::set_hook(Box::new(print_panic));
+}
+
+/// Sends the process's records to the journal or to standard error. Lines are written at once, so a
+/// worker that crashes loses none. Its agent always reads them.
 ///
 /// `level`: `off`, `error`, `warn`, `info` (the default), `debug` or `trace`; any other word logs a
 /// warning and means `info`. Only the first call has an effect.
@@ -57,16 +104,30 @@ pub fn init(level: Option<&str>) {
     let has_lines = journal.is_none() || !connected_to_journal();
     if log::set_boxed_logger(Box::new(Logger {
         filter,
-        journal,
+        has_journal: journal.is_some(),
         has_lines,
     }))
     .is_ok()
     {
         log::set_max_level(filter);
+        if journal.is_some() || QUEUES_STDERR.load(Relaxed) {
+            tasks::thread("log", move || write_queued(journal.as_ref()))
+                .expect("the system has room for a thread");
+        }
     }
     if let Some(Err(text)) = wanted {
         log::warn!(level = text; "unknown log level, info is used");
     }
+}
+
+/// Writes a line that is no record to [`Stderr`].
+pub fn print(text: impl Display) {
+    let _ = Stderr.write_all(format!("{text}\n").as_bytes());
+}
+
+/// How many records and lines were dropped because the log was not read.
+pub fn dropped() -> u64 {
+    QUEUE.dropped()
 }
 
 /// Whether this process's standard error is the journal.
@@ -80,9 +141,14 @@ pub fn is_record(line: &str) -> bool {
         .is_some_and(|(time, _)| time.parse::<Timestamp>().is_ok())
 }
 
+enum Entry {
+    Text(Vec<u8>),
+    Record(OwnedRecord),
+}
+
 struct Logger {
     filter: LevelFilter,
-    journal: Option<JournalLog>,
+    has_journal: bool,
     /// Whether records go to standard error.
     has_lines: bool,
 }
@@ -98,28 +164,49 @@ impl Log for Logger {
         }
         let line = line(crate::clock::wall_ms(), record);
         let redacted = key_text::redact(&line);
-        // If logging itself fails, there is nowhere to report it.
-        if let Some(journal) = &self.journal {
-            if redacted == line {
-                let _ = journal.journal_send(record);
-            } else {
-                // Any field may hold the secret, so the journal gets the line instead of them.
-                let event = record.key_values().get(Key::from_str(MESSAGE_ID));
-                let _ = journal.journal_send(
-                    &record
-                        .to_builder()
-                        .args(format_args!("{}", redacted.trim_end()))
-                        .key_values(&event.map(|id| (MESSAGE_ID, id)))
-                        .build(),
-                );
+        if self.has_journal {
+            let mut owned = OwnedRecord::new(record);
+            if redacted != line {
+                owned.redact(&redacted);
             }
+            QUEUE.push(Entry::Record(owned), line.len());
         }
         if self.has_lines {
-            let _ = std::io::stderr().write_all(redacted.as_bytes());
+            let _ = Stderr.write_all(redacted.as_bytes());
         }
     }
 
-    fn flush(&self) {}
+    fn flush(&self) {
+        QUEUE.flush(FLUSH_WITHIN);
+    }
+}
+
+/// Runs for as long as the process does.
+fn write_queued(journal: Option<&JournalLog>) {
+    loop {
+        let dropped = QUEUE.write_next(|entry| {
+            // If logging itself fails, there is nowhere to report it.
+            let _ = match entry {
+                Entry::Text(bytes) => io::stderr().write_all(&bytes),
+                Entry::Record(record) => journal.map_or(Ok(()), |journal| record.send(journal)),
+            };
+        });
+        if dropped > 0 {
+            log::warn!(dropped; "log lines were dropped, because the log was not read in time");
+        }
+    }
+}
+
+/// Prints what the standard hook would. It flushes, because the panic may end the process.
+fn print_panic(panic: &PanicHookInfo<'_>) {
+    let thread = std::thread::current();
+    let name = thread.name().unwrap_or("<unnamed>");
+    print(format_args!("thread '{name}' {panic}"));
+    let backtrace = Backtrace::capture();
+    if backtrace.status() == BacktraceStatus::Captured {
+        print(backtrace);
+    }
+    QUEUE.flush(FLUSH_WITHIN);
 }
 
 /// Decides whether a record is shown.

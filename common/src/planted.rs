@@ -29,6 +29,8 @@ pub enum Bug {
     SkipsResealing,
     /// A shipment that the other site has not answered counts as delivered.
     ForgetsLostShipment,
+    /// A leader that cannot do its work keeps leading.
+    UnfitLeaderStays,
 }
 
 #[cfg(feature = "planted")]

@@ -1,7 +1,7 @@
 //! The daemon's side of systemd: it reports that it is ready, alive, reloading or stopping, and
 //! receives sockets.
 //!
-//! Without systemd (`izar dev`, a terminal) all functions do nothing. Nothing here makes decisions.
+//! Without systemd (`izar dev`, a terminal) no notification is sent. Nothing here makes decisions.
 //! A notification that cannot be sent is dropped, since that is no reason to stop serving.
 
 use std::os::unix::net::UnixListener;
@@ -30,6 +30,9 @@ const EXTEND_MOST: Duration = Duration::from_secs(600);
 /// How often the running start or stop may still request more time; 0 if none runs.
 static EXTENSIONS_LEFT: AtomicU64 = AtomicU64::new(0);
 const EXTENSIONS: u64 = EXTEND_MOST.as_secs() / EXTEND_EVERY.as_secs();
+
+/// Without a service manager, loops are held to the limit that the units set.
+const DEFAULT_WATCHDOG: Duration = Duration::from_secs(30);
 
 /// Whether a service manager expects notifications.
 pub fn is_managed() -> bool {
@@ -103,16 +106,18 @@ pub fn progress(line: &str) {
     }
 }
 
-/// Feeds the service manager's watchdog, if there is one, while the loops of this process keep
-/// turning. Must be called within a tokio runtime.
+/// Watches the loops of this process, and feeds the service manager's watchdog, if there is one,
+/// while they keep turning. Must be called within a tokio runtime.
 pub fn watch() {
     let mut limit_us = 0;
     if sd_notify::watchdog_enabled(false, &mut limit_us) && limit_us > 0 {
         vitals::watch(Duration::from_micros(limit_us), || {
             notify(&[NotifyState::Watchdog])
         });
-        tokio::spawn(tasks::vital("runtime", vitals::runtime_turns()));
+    } else {
+        vitals::watch(DEFAULT_WATCHDOG, || {});
     }
+    tokio::spawn(tasks::vital("runtime", vitals::runtime_turns()));
 }
 
 /// Takes the Unix socket that systemd bound for this process, if there is one; more than one is a

@@ -4,8 +4,8 @@
 //! The service manager ends a process that does not report in time that it is alive. A timer could
 //! keep reporting while everything else hangs; here the process reports only while every loop keeps
 //! its promise. A loop that waits for work or for the network promises nothing meanwhile: it rests.
-//! A process has one watchdog, just as it has one log, so this is global. Without a watchdog no
-//! thread runs, and a promise costs one atomic store. This module never ends the process itself.
+//! A process has one watchdog, just as it has one log, so this is global. `/healthz` reports the
+//! same loops. A promise costs one atomic store. This module never ends the process itself.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
@@ -94,10 +94,19 @@ pub fn watch(limit: Duration, well: impl Fn() + Send + 'static) {
             if late.is_empty() {
                 well();
             }
-            std::thread::sleep(limit / CHECKS);
+            sleep_awake(limit / CHECKS);
         }
     };
     tasks::thread("watchdog", check).expect("the system has room for a thread");
+}
+
+/// The names of the loops that hang now. Empty before [`watch`].
+pub fn hanging() -> Vec<String> {
+    let Some(limit) = WATCHED.get() else {
+        return Vec::new();
+    };
+    let late = late(&promises(), now_ms(), millis(*limit / PATIENCE));
+    late.into_iter().map(|(name, _)| name).collect()
 }
 
 /// Reports for the runtime itself. Runs until it is dropped, and does nothing without a watchdog.
@@ -105,6 +114,15 @@ pub async fn runtime_turns() {
     let vital = Vital::new("runtime");
     loop {
         vital.sign().await;
+    }
+}
+
+/// Sleeps, and again if the whole process was suspended meanwhile, so that its loops can report first.
+fn sleep_awake(time: Duration) {
+    let began = Instant::now();
+    std::thread::sleep(time);
+    if began.elapsed() > 2 * time {
+        std::thread::sleep(time / CHECKS);
     }
 }
 

@@ -8,7 +8,8 @@ use std::path::PathBuf;
 use anyhow::Context;
 use clap::Parser;
 use izar_cluster::kms::pkcs11;
-use izar_common::{secrecy, service};
+use izar_common::descriptors::{self, Direction};
+use izar_common::{logging, secrecy, service};
 use izar_config::Config;
 use izar_consensus::raft::Options;
 use izar_controller::daemon::{self, Daemon};
@@ -25,6 +26,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// its own threads, and for other processes. Fewer threads also mean fewer wake-ups, because more
 /// work stays on the same thread.
 const RUNTIME_THREADS: usize = 16;
+
+/// With a lower limit of open files, the reserve for storage would be too small.
+const FEWEST_OPEN_FILES: u64 = 128;
 
 /// Serve the API, keep the replicated state, and schedule requests across agents
 #[derive(Debug, Parser)]
@@ -54,13 +58,15 @@ fn main() -> std::process::ExitCode {
         _ if std::env::args_os().skip(1).eq(["--print-schemas"]) => print_schemas(),
         _ => run(&Arguments::parse()),
     };
-    match result {
+    let status = match result {
         Ok(()) => std::process::ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("izar-controller: {error:#}");
+            logging::print(format_args!("izar-controller: {error:#}"));
             std::process::ExitCode::FAILURE
         }
-    }
+    };
+    log::logger().flush();
+    status
 }
 
 /// Prints what the manual's reference is generated from. Unlike `Arguments`, this needs no `--config`.
@@ -92,7 +98,8 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
         .map(UnixListener::try_clone)
         .transpose()?;
     izar_migration::require_done(&Options::new(&config), &arguments.config)?;
-    izar_common::logging::init(config.log.level.as_deref());
+    logging::init_daemon(config.log.level.as_deref());
+    raise_open_files(config.limits.connections as u64)?;
     let threads = std::thread::available_parallelism()
         .map_or(1, |cores| (cores.get() / 2).clamp(1, RUNTIME_THREADS));
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -148,6 +155,20 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
     // A read of standard input cannot be cancelled; do not wait for it.
     runtime.shutdown_background();
     result
+}
+
+fn raise_open_files(connections: u64) -> anyhow::Result<()> {
+    descriptors::raise_limit(connections);
+    let limit = descriptors::limit();
+    anyhow::ensure!(
+        limit >= FEWEST_OPEN_FILES,
+        "the limit of open files is {limit}, and at least {FEWEST_OPEN_FILES} are needed; raise it with LimitNOFILE or ulimit -Hn"
+    );
+    let room = Direction::Incoming.room();
+    if room < connections {
+        log::warn!(limit, room, connections; "the hard limit of open files is too low for limits.connections; fewer are accepted");
+    }
+    Ok(())
 }
 
 /// Resolves when standard input ends.

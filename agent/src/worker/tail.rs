@@ -27,7 +27,7 @@ impl Tail {
         tasks::thread("worker-log", move || {
             tail.follow(
                 BufReader::new(reader),
-                io::stderr(),
+                logging::Stderr,
                 logging::is_under_journald(),
             )
         })?;

@@ -10,6 +10,7 @@ use anyhow::Context;
 use hyper::Uri;
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::rt::TokioIo;
+use izar_common::descriptors::Direction;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::rustls::pki_types::ServerName;
@@ -127,7 +128,12 @@ impl Connector {
             format!("http://{server}")
         };
         let uri: Uri = url.parse()?;
-        Ok(tcp.oneshot(uri).await?.into_inner())
+        let stream = tcp.oneshot(uri).await?.into_inner();
+        anyhow::ensure!(
+            Direction::Outgoing.has_room_for(&stream),
+            "this process is near its limit of open files"
+        );
+        Ok(stream)
     }
 
     async fn encrypt(&self, stream: Box<dyn Io>, server: &Server) -> Result<Box<dyn Io>, Error> {

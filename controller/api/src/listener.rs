@@ -25,6 +25,7 @@ use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use izar_common::descriptors::Direction;
 use izar_common::tasks;
 use izar_config::api::proxies::TrustedProxies;
 use izar_config::limits::Limits;
@@ -181,7 +182,8 @@ impl Acceptor {
                     continue;
                 }
             };
-            let Ok(place) = self.connections.clone().try_acquire_owned() else {
+            let place = self.connections.clone().try_acquire_owned().ok();
+            let Some(place) = place.filter(|_| Direction::Incoming.has_room_for(&stream)) else {
                 self.front.metrics.refused.with(&["connections"]).add(1);
                 continue;
             };

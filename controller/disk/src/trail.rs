@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use izar_common::blob;
-use izar_common::durable;
 use izar_common::id::Hash;
 use izar_common::wire::Wire;
+use izar_common::{descriptors, durable};
 use izar_state::audit::{self, Frames, Place};
 use lz4_flex::frame::{BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
 use serde::{Deserialize, Serialize};
@@ -310,12 +310,9 @@ pub fn first_place(mut file: &File) -> anyhow::Result<Option<Place>> {
 fn create(dir: &Path, number: u64) -> std::io::Result<File> {
     // A crash can have left a file here that the database does not list.
     let path = segment_path(dir, number);
-    let file = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .open(path)?;
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).create(true).truncate(true);
+    let file = descriptors::retry(|| options.open(&path))?;
     durable::sync_folder(dir)?;
     Ok(file)
 }

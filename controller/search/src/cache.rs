@@ -8,7 +8,7 @@ use std::sync::Arc;
 use izar_common::seal::file::SealedFile;
 use moka::policy::EvictionPolicy;
 
-/// The most open files. 20 million passages have about 120.
+/// The most open files, or an eighth of the process's limit. 20 million passages have about 120.
 const OPEN_FILES: u64 = 256;
 
 /// The memory of an entry besides its value.
@@ -39,7 +39,7 @@ impl Cache {
                 .support_invalidation_closures()
                 .build(),
             files: moka::sync::Cache::builder()
-                .max_capacity(OPEN_FILES)
+                .max_capacity(OPEN_FILES.min(izar_common::descriptors::limit() / 8))
                 .eviction_policy(EvictionPolicy::lru())
                 .build(),
         }

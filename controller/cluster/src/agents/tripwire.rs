@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use izar_common::descriptors::Direction;
 use izar_common::tasks;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
@@ -75,6 +76,9 @@ impl Tripwires {
                 tokio::time::sleep(Duration::from_millis(10)).await;
                 continue;
             };
+            if !Direction::Incoming.has_room_for(&stream) {
+                continue;
+            }
             let (wires, stop) = (self.clone(), stop.clone());
             tasks.spawn(tasks::job("tripwire", async move {
                 stop.run_until_cancelled(wires.hold(stream)).await;

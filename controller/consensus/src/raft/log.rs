@@ -17,9 +17,9 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use arc_swap::ArcSwap;
 use bytes::BytesMut;
-use izar_common::durable;
 use izar_common::wire::peer::RaftEntry;
 use izar_common::wire::{self, Wire};
+use izar_common::{descriptors, durable};
 use izar_disk::database;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
@@ -253,16 +253,19 @@ impl Disk {
 
         let partial = self.path.with_extension("new");
         // Empties what a crash may have left.
-        std::fs::File::create(&partial)?;
+        let mut options = std::fs::File::options();
+        options.read(true).write(true).create(true).truncate(true);
+        let file = descriptors::retry(|| options.open(&partial))?;
         let new = Database::builder()
             .set_cache_size(DATABASE_CACHE_BYTES)
-            .create(&partial)?;
+            .create_file(file)?;
         let to = new.begin_write()?;
         copy_kept(&from, &to, self.dropping.take())?;
         to.open_table(META)?.insert(PURGED, &mark[..])?;
         to.commit()?;
 
-        let old_file = std::fs::File::options().write(true).open(&self.path)?;
+        let old_file =
+            descriptors::retry(|| std::fs::File::options().write(true).open(&self.path))?;
         durable::replace(&partial, &self.path)?;
         self.database.store(Arc::new(new));
         drop(from);

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use izar_common::descriptors;
 use izar_common::durable::{self, Readers};
 use izar_state::Tenant;
 
@@ -85,7 +86,7 @@ impl Folders {
                     .collect(),
             )?;
         }
-        let lock = File::open(folder)?;
+        let lock = descriptors::retry(|| File::open(folder))?;
         lock.try_lock()
             .map_err(|_| io::Error::other("another controller is using it"))?;
         self.locks.insert(folder.to_owned(), lock);

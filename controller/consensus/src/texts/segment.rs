@@ -9,10 +9,10 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use bytes::Bytes;
-use izar_common::durable;
 use izar_common::id::TenantId;
 use izar_common::planted::Bug;
 use izar_common::wire::checksum;
+use izar_common::{descriptors, durable};
 use izar_state::base::text::{Text, TextId};
 
 const ENDING: &str = ".texts";
@@ -38,7 +38,7 @@ pub fn tenant_of(path: &Path) -> Option<TenantId> {
 /// Reads the text of one record.
 pub fn read(path: &Path, id: TextId, span: Span) -> io::Result<Bytes> {
     let mut record = vec![0; span.bytes as usize];
-    File::open(path)?.read_exact_at(&mut record, span.offset.into())?;
+    descriptors::retry(|| File::open(path))?.read_exact_at(&mut record, span.offset.into())?;
     let (_, sealed) = decode(&record.into())
         .filter(|(found, _)| *found == id)
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "a text is damaged"))?;
@@ -65,11 +65,9 @@ pub fn append(path: &Path, length: u32, texts: &[Text]) -> io::Result<Vec<Span>>
         out.extend_from_slice(&content);
     }
 
-    let file = File::options()
-        .write(true)
-        .create_new(length == 0)
-        .mode(0o600)
-        .open(path)?;
+    let mut options = File::options();
+    options.write(true).create_new(length == 0).mode(0o600);
+    let file = descriptors::retry(|| options.open(path))?;
     let written = file
         .write_all_at(&out, length.into())
         .and_then(|()| file.sync_data());
@@ -89,7 +87,7 @@ pub fn wipe(path: &Path, spans: &[Span]) -> io::Result<()> {
     if Bug::KeepsErasedText.is_planted() {
         return Ok(());
     }
-    let file = File::options().write(true).open(path)?;
+    let file = descriptors::retry(|| File::options().write(true).open(path))?;
     for span in spans {
         file.write_all_at(&vec![0; span.bytes as usize], span.offset.into())?;
     }

@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{Receiver, SyncSender};
 use std::time::SystemTime;
 
+use izar_common::descriptors;
 use izar_common::id::TenantId;
 use izar_state::Config;
 use izar_state::base::text::{Text, TextChange, TextId};
@@ -248,7 +249,7 @@ impl Writer {
     /// Has the next flush write the texts of a file again. Returns whether the file could be read.
     fn move_texts(&mut self, id: SegmentId) -> anyhow::Result<bool> {
         let segment = &self.segments[&id];
-        let file = match std::fs::read(&segment.path) {
+        let file = match descriptors::retry(|| std::fs::read(&segment.path)) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound && segment.folder().exists() => {
                 Vec::new()
