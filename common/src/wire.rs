@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 pub mod agent;
+pub mod computed;
 pub mod external;
 pub mod handshake;
 pub mod level;

@@ -310,7 +310,11 @@ fn allowed(opener: Role, other: Role, open: Open) -> Option<Direction> {
     match (opener, other, open) {
         (Agent, Controller, Open::Session | Open::Blob | Open::ModelKey) => Some(Direction::Both),
         (Agent, Controller | Agent, Open::Pieces) => Some(Direction::Both),
-        (Controller, Agent, Open::Job | Open::Resume | Open::Recall | Open::Logs)
+        (
+            Controller,
+            Agent,
+            Open::Job | Open::Resume | Open::Recall | Open::Logs | Open::Computed,
+        )
         | (
             Controller,
             Controller,

@@ -82,6 +82,8 @@ pub enum Open {
     /// Controller to controller, bidirectional: both report on their logs, disks and secrets
     /// (`consensus/raft/reports`).
     Report,
+    /// Controller to agent, bidirectional: the tokens that it has computed for some turns (`wire::computed`).
+    Computed,
 }
 impl Wire for Open {
     const TYPE: u16 = 3;

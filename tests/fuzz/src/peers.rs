@@ -2,7 +2,7 @@
 
 use izar_common::chat::JobEvent;
 use izar_common::wire::{self, Reader, Wire};
-use izar_common::wire::{agent, handshake, logs, peer, pixels, worker};
+use izar_common::wire::{agent, computed, handshake, logs, peer, pixels, worker};
 use izar_spread::protocol as spread;
 use izar_state::audit;
 use izar_state::command::Batch;
@@ -41,6 +41,7 @@ fn dispatch(frame: &[u8]) {
         agent::Recalled
     );
     check!(handshake::Hello, handshake::Welcome, handshake::Open);
+    check!(computed::ComputedRequest, computed::ComputedReply);
     check!(logs::LogRequest, logs::LogLines);
     check!(peer::Proposal, peer::BlobRequest, peer::BlobAnswer);
     check!(peer::ExplainRequest, peer::ExplainAnswer);

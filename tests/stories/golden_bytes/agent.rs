@@ -20,6 +20,7 @@ use izar_common::wire::agent::{
     Kernels, KeyReply, KeyRequest, ModelDisk, Prune, Quant, Recall, Recalled, Resume, Resumed,
     Submit, Troubles, Up, Used, WorkerSpec,
 };
+use izar_common::wire::computed::{self, Computed, ComputedReply, ComputedRequest};
 use izar_common::wire::external::{self, External, Group, Offer, Offers};
 use izar_common::wire::logs::{LogLines, LogRequest, Wanted};
 use izar_common::wire::pixels::{Lacking, Part};
@@ -263,6 +264,15 @@ pub fn agent(frames: &mut Frames) {
         &LogRequest(Tagged(Wanted { worker })),
     );
     frames.check("log-lines", "plain", &LogLines(vec!["ready".into()]));
+    let turns = vec![job().turn];
+    let reply = ComputedReply(Tagged(Computed {
+        remembers_ms: 90_000,
+        active: turns.clone(),
+        ended: vec![(job().turn, 1, 300)],
+    }));
+    frames.check("computed-reply", "plain", &reply);
+    let request = ComputedRequest(Tagged(computed::Wanted { turns }));
+    frames.check("computed-request", "plain", &request);
     frames.check("recall", "plain", &Recall { turn: job().turn });
     for (variant, capsule) in [("found", Some(b"sealed".to_vec())), ("missing", None)] {
         frames.check("recalled", variant, &Recalled { capsule });
