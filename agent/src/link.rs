@@ -329,6 +329,7 @@ async fn send_reports(parts: &Parts, level: u16, mut tx: Sender) -> std::io::Res
     let mut held: HashMap<WorkerId, Arc<Sketch>> = HashMap::new();
     let mut last_machine = None;
     let mut sent_cards = None;
+    let mut sent_faults = None;
     let mut model_disk = parts.watched.models.measured.subscribe();
     model_disk.mark_changed();
     let mut sent_troubles = Troubles::default();
@@ -342,6 +343,7 @@ async fn send_reports(parts: &Parts, level: u16, mut tx: Sender) -> std::io::Res
         // Read before the report, so that the report names every worker that has a sketch.
         let sketches = parts.workers.sketches();
         let fall_backs = parts.workers.fall_backs();
+        let faults = parts.workers.faults();
         let report = report(parts);
         // Sending waits for a slow controller; the watchdog must not take that for a hang.
         vital.rest();
@@ -360,6 +362,10 @@ async fn send_reports(parts: &Parts, level: u16, mut tx: Sender) -> std::io::Res
         }
         held = sketches.into_iter().collect();
         let mut news = changed_fall_backs(&sent_fall_backs, &fall_backs);
+        if sent_faults.as_ref() != Some(&faults) {
+            sent_faults = Some(faults.clone());
+            news.push(Up::Faults(Tagged(faults)));
+        }
         if *parts.watched.cards.borrow() != sent_cards {
             sent_cards.clone_from(&parts.watched.cards.borrow());
             news.extend(sent_cards.clone().map(|cards| Up::Cards(Tagged(cards))));
@@ -512,8 +518,9 @@ async fn take_jobs(parts: &Arc<Parts>, connection: &Connection) -> anyhow::Resul
     loop {
         let (open, mut tx, mut rx) = connection.accept_bi().await?;
         match open {
-            Open::Job => {
+            Open::Job | Open::WatchedJob => {
                 let served = job::serve(
+                    open,
                     parts.workers.clone(),
                     parts.kept.clone(),
                     parts.pixels.clone(),
@@ -539,6 +546,10 @@ async fn take_jobs(parts: &Arc<Parts>, connection: &Connection) -> anyhow::Resul
                     "worker-logs",
                     job::reply(connection.clone(), tx, rx, lines),
                 ));
+            }
+            Open::Remedy => {
+                let ordered = job::remedy(parts.workers.clone(), connection.clone(), rx);
+                parts.tasks.spawn(tasks::job("remedy", ordered));
             }
             Open::Recall => {
                 parts.tasks.spawn(tasks::job(

@@ -55,14 +55,14 @@ pub fn threads(of_deployment: u32, of_agent: u32, cores: u32, workers: usize) ->
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use izar_common::id::Hash;
     use izar_common::manifest::{File, Kind, Manifest};
     use izar_common::wire::agent::EngineOptions;
 
     /// Parses words of the form `worker` or `worker/revision`.
-    fn specs(words: &str) -> Vec<WorkerSpec> {
+    pub fn specs(words: &str) -> Vec<WorkerSpec> {
         let spec = |word: &str| {
             let (worker, revision) = word.split_once('/').unwrap_or((word, "1"));
             WorkerSpec {

@@ -19,6 +19,7 @@ use izar_common::tasks;
 use izar_common::vitals::Vital;
 use izar_common::wire::agent::{Assignment, Device, WorkerSpec};
 use izar_common::wire::external::Offers;
+use izar_common::wire::faults::{Faults, Loss, Origin, Remedy};
 use izar_external::settings;
 use izar_kernels::cpu::numa;
 use tokio::sync::watch;
@@ -30,6 +31,8 @@ use crate::binding::{self, Need};
 use crate::gpu::{Fit, Gpus};
 use crate::reconcile::{Action, reconcile, threads};
 
+pub mod crashes;
+pub mod diagnosis;
 pub mod disk;
 pub mod files;
 mod graphs;
@@ -40,7 +43,9 @@ mod replica;
 pub mod sweep;
 mod tail;
 
+use crashes::Crashes;
 use files::Sources;
+use jobs::Jobs;
 pub use jobs::RunningJob;
 use replica::Replica;
 
@@ -84,6 +89,7 @@ struct Inner {
     assignment: watch::Sender<Option<Assignment>>,
     changed: watch::Sender<()>,
     slots: Mutex<Slots>,
+    crashes: Arc<Mutex<Crashes>>,
     /// The agent is stopping and takes no more jobs.
     leaving: AtomicBool,
     /// No worker may run, because GPUs are being repaired.
@@ -120,6 +126,7 @@ impl Workers {
             assignment: watch::Sender::new(None),
             changed: watch::Sender::new(()),
             slots: Mutex::default(),
+            crashes: Arc::default(),
             leaving: AtomicBool::new(false),
             paused: watch::Sender::new(false),
             gpus: OnceLock::new(),
@@ -278,6 +285,29 @@ impl Workers {
 
     /// Passes a job to a worker, or returns why the worker cannot take it now.
     pub fn submit(&self, worker: &WorkerId, job: Job) -> Result<RunningJob, String> {
+        let running = self.jobs_for(worker, &job)?.submit(job);
+        self.report_now();
+        running
+    }
+
+    /// The same for a request that is remembered if the worker crashes. Cancellation-safe.
+    pub async fn watch(
+        &self,
+        worker: &WorkerId,
+        job: Job,
+        origin: Origin,
+    ) -> Result<RunningJob, Loss> {
+        let jobs = self.jobs_for(worker, &job);
+        let jobs = jobs.map_err(|reason| Loss {
+            reason,
+            crash: None,
+        })?;
+        let running = jobs.watch(job, origin).await;
+        self.report_now();
+        running
+    }
+
+    fn jobs_for(&self, worker: &WorkerId, job: &Job) -> Result<Arc<Jobs>, String> {
         if self.inner.leaving.load(Relaxed) {
             return Err(LEAVING.to_owned());
         }
@@ -285,11 +315,35 @@ impl Workers {
             slot.used = Some(Instant::now());
             slot.replica.clone()
         });
-        let running = replica
+        replica
             .ok_or("the worker is not on this agent")?
-            .submit(job);
+            .jobs_for(job)
+    }
+
+    /// The recent crashes, and the workers that wait for a restart.
+    pub fn faults(&self) -> Faults {
+        let slots = self.inner.slots();
+        let broken = slots
+            .running
+            .iter()
+            .filter(|(_, slot)| slot.replica.is_broken());
+        let broken = broken.map(|(id, _)| id.clone()).collect();
+        self.inner
+            .crashes()
+            .report(broken, std::time::Instant::now())
+    }
+
+    /// Carries out a controller's order.
+    pub fn remedy(&self, remedy: Remedy) {
+        match remedy {
+            Remedy::Acquit(request) => self.inner.crashes().acquit(&request),
+            Remedy::Restart(order) => {
+                if let Some(slot) = self.inner.slots().running.get(&order.worker) {
+                    slot.replica.restart(order.0);
+                }
+            }
+        }
         self.report_now();
-        running
     }
 
     /// Returns a worker's numerics id, once the worker has reported it.
@@ -371,6 +425,12 @@ async fn follow(inner: Arc<Inner>) {
 }
 
 impl Inner {
+    fn crashes(&self) -> MutexGuard<'_, Crashes> {
+        self.crashes
+            .lock()
+            .expect("no panic while the lock is held")
+    }
+
     fn slots(&self) -> MutexGuard<'_, Slots> {
         self.slots.lock().expect("no panic while the lock is held")
     }
@@ -458,7 +518,14 @@ impl Inner {
             .gpus
             .get()
             .map_or(Fit::WHOLE, |gpus| gpus.fitness().of(spec.engine.cards()));
-        let replica = Arc::new(Replica::new(spec, threads, cpus, fit, self.changed.clone()));
+        let replica = Arc::new(Replica::new(
+            spec,
+            threads,
+            cpus,
+            fit,
+            self.crashes.clone(),
+            self.changed.clone(),
+        ));
         let (stop, before) = (self.stop.child_token(), slots.ending.remove(&id));
         let (inner, own, token) = (self.clone(), replica.clone(), stop.clone());
         let task = tokio::spawn(tasks::indispensable("replica", async move {

@@ -502,6 +502,8 @@ pub enum JobEvent {
     Tuned(tune::Reply),
     /// What became of further proposals. It comes before their tokens, and only if the deployment drafts.
     Drafted(Tagged<Drafted>),
+    /// From the agent, and only for watched jobs. For these, `Failed` means that the worker still works.
+    Lost(Box<Tagged<crate::wire::faults::Loss>>),
 }
 
 impl JobEvent {
@@ -509,7 +511,11 @@ impl JobEvent {
     pub fn is_last(&self) -> bool {
         matches!(
             self,
-            Self::Done { .. } | Self::Failed { .. } | Self::Refused { .. } | Self::Tuned(_)
+            Self::Done { .. }
+                | Self::Failed { .. }
+                | Self::Refused { .. }
+                | Self::Tuned(_)
+                | Self::Lost(_)
         )
     }
 }

@@ -43,6 +43,7 @@ pub mod manifest;
 pub mod planted;
 pub mod prefix;
 pub mod priority;
+pub mod probe;
 pub mod quic;
 pub mod read_at;
 pub mod scrub;

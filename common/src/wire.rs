@@ -17,6 +17,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 pub mod agent;
 pub mod computed;
 pub mod external;
+pub mod faults;
 pub mod handshake;
 pub mod level;
 pub mod logs;
@@ -119,6 +120,11 @@ pub fn to_bytes<M: Wire>(message: &M) -> BytesMut {
     let mut out = BytesMut::new();
     encode(message, &mut out);
     out
+}
+
+/// The bytes of a value without a frame, to hash them.
+fn payload(value: &impl serde::Serialize) -> Vec<u8> {
+    bincode::serde::encode_to_vec(value, codec::<ANY_LIMIT>()).expect("messages can be encoded")
 }
 
 /// The checksum of a frame's payload, for files that store frames.

@@ -18,6 +18,7 @@ export const CODES = {
   context_length_exceeded: "输入超出模型的上下文长度。请缩短输入，或开始新对话。",
   context_not_found: "会话不存在、已过期或已删除。开始新的会话。",
   deadline_unreachable: "无法在截止时间前完成回答。减少 token 数，或放宽截止时间。",
+  request_crashes_workers: "该请求已三次导致 worker 崩溃，最长 30 分钟内会被拒绝。修改或缩短请求，并告知运维人员。",
   disk_full: "控制器的磁盘将满，数据未保存。请运维人员释放空间。",
   duplicate_custom_id: "custom_id 与前面某一行重复。改为唯一的值。",
   empty_file: "文件中没有请求。",

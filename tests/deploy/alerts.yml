@@ -212,6 +212,24 @@ tests:
         exp_alerts:
           - exp_labels: {cluster: "b", site: "e", worker: "w7", severity: "warning"}
             exp_annotations: {summary: "worker w7 is far slower than its peers and gets few requests"}
+  # At once.
+  - interval: 1m
+    input_series:
+      - series: 'izar_worker_failing{cluster="b",site="e",node="c1",worker="w7"}'
+        values: '1x9'
+      - series: 'izar_request_crashes_workers{cluster="b",site="e",node="c1",key="k",deployment="m"}'
+        values: '1x9'
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: IzarWorkerFailsRequests
+        exp_alerts:
+          - exp_labels: {cluster: "b", site: "e", worker: "w7", severity: "warning"}
+            exp_annotations: {summary: "worker w7 fails requests that its peers finish, and is taken out"}
+      - eval_time: 1m
+        alertname: IzarRequestCrashesWorkers
+        exp_alerts:
+          - exp_labels: {cluster: "b", site: "e", key: "k", deployment: "m", severity: "warning"}
+            exp_annotations: {summary: "a request of key k crashes workers of m, and is refused"}
   # Two weeks before: at time 0, 14 days and 10 minutes are left.
   - interval: 1m
     input_series:

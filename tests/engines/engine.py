@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
+import faults
 from schema import Invalid, Json, decode, require
 from wire import Connection, Request, encode
 
@@ -77,6 +78,7 @@ class Engine(ABC):
         self.running: list[Answer] = []
         self.timer: asyncio.TimerHandle | None = None
         self.hung = False
+        self.is_dead = False
 
     @abstractmethod
     def guards(self, path: str) -> bool:
@@ -129,6 +131,14 @@ class Engine(ABC):
             connection.event(json.dumps(self.refusal(str(error), True)))
             connection.end()
             return
+        if faults.poison(answer.prompt) == faults.Poison.LASTING_ERROR and not self.is_dead:
+            log("crash")
+            self.is_dead = True
+        if self.is_dead or faults.fails(answer.prompt):
+            log("error")
+            connection.event(json.dumps({"error": {"message": "EngineCore encountered an issue", "code": 500}}))
+            connection.end()
+            return
         connection.on_abort = lambda: self.abort(answer)
         insort(self.waiting, answer, key=lambda other: other.priority)
         if not self.timer:
@@ -146,17 +156,20 @@ class Engine(ABC):
 
     def step(self, due: float) -> None:
         """Advances the batch. A late step catches up with several tokens in a chunk, as a busy real server does."""
-        if self.hung:
+        if self.hung or self.is_dead:
             return
         steps = 1 + int((time.monotonic() - due) / self.period) if self.period else 1
         while self.waiting and len(self.running) < self.batch:
             self.running.append(self.waiting.pop(0))
         for answer in self.running:
+            if faults.crashes(answer.prompt, len(answer.tokens)):
+                log("crash")
+                os._exit(1)
             self.advance(answer, steps if answer.tokens else 1)
         self.running = [answer for answer in self.running if not answer.finish]
         self.timer = None
         if self.running or self.waiting:
-            self.schedule(due + steps * self.period)
+            self.schedule(due + steps * self.period * (faults.SLOWDOWN if faults.current() == "slow" else 1))
 
     def advance(self, answer: Answer, steps: int) -> None:
         tokens, before = answer.tokens, len(answer.tokens)

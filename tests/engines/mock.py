@@ -14,7 +14,8 @@ MOCK_TOKEN_MS  time for each token (5)
 MOCK_LOAD_MS   time before it listens (0)
 MOCK_FAIL      a text to print at the start, before exiting with 1
 MOCK_LOG       a folder for PID.jsonl, whose lines have an "event":
-               "start" (argv, env, child, files: {NAME: {path, sha256}}), "request" (body) or "abort" (tokens)
+               "start" (argv, env, child, files: {NAME: {path, sha256}}), "request" (body), "abort" (tokens),
+               or "error" and "crash" for the faults of faults.py
 
 SIGUSR1 to any rank, or the loss of one, stops tokens for good while health stays green. The child process outlives a
 SIGKILL of its parent; the parent fails if the child ends.

@@ -27,7 +27,8 @@ mod agent;
 pub mod bills;
 pub mod commands;
 pub mod erasures;
-pub mod histories;
+pub mod faults;
+mod histories;
 pub mod members;
 pub mod objects;
 pub mod routes;
@@ -105,6 +106,7 @@ fn every_message_matches_its_golden_bytes() {
     agent::agent(&mut frames);
     agent::job_events(&mut frames);
     agent::worker(&mut frames);
+    faults::messages(&mut frames);
     peer(&mut frames);
     commands::commands(&mut frames);
     sites::messages(&mut frames);
@@ -136,6 +138,8 @@ fn no_message_is_without_golden_bytes() {
         "KeyRequest",
         "KeyReply",
         "Submit",
+        "Origin",
+        "Remedy",
         "Lacking",
         "Part",
         "JobEvent",
@@ -245,6 +249,8 @@ fn handshake(frames: &mut Frames) {
     let open = |message: &Open| match message {
         Open::Session => "session",
         Open::Job => "job",
+        Open::WatchedJob => "watched-job",
+        Open::Remedy => "remedy",
         Open::Blob => "blob",
         Open::RaftUrgent => "raft-urgent",
         Open::RaftBulk => "raft-bulk",
@@ -269,6 +275,8 @@ fn handshake(frames: &mut Frames) {
     );
     for message in [
         Open::Session,
+        Open::WatchedJob,
+        Open::Remedy,
         Open::Blob,
         Open::Explain,
         Open::Rejoin,

@@ -1,4 +1,4 @@
-//! A throttled card causes no error. A worker with a twentieth of its peer's speed is found by
+//! A throttled card causes no error. A worker that is far slower than its peer is found by
 //! comparison: its streams continue on the peer, token for token, and it gets no more jobs for a
 //! while.
 
@@ -118,7 +118,10 @@ pub fn a_worker_far_slower_than_its_peer_is_taken_out_of_service_without_any_err
             .any(|line| line.starts_with("izar_worker_slow") && line.ends_with(" 1")),
         "{page}"
     );
-    site.finish(&["a worker is far slower than its peers"]);
+    site.finish(&[
+        "a worker is far slower than its peers",
+        "worker failed and will be started again",
+    ]);
 }
 
 /// Ends the streams, even if the story fails.

@@ -7,15 +7,18 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use izar_common::service;
+use izar_common::wire::external::Kind;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
 use crate::dialect::{self, Launch};
-use crate::http::Server;
-use crate::processes::is_stopped;
+use crate::ending::Ending;
+use crate::http::{Complaint, Server};
+use crate::processes::{is_stopped, was_signalled};
 use crate::settings::Settings;
 
 const POLL: Duration = Duration::from_millis(100);
+const UNHEALTHY_POLLS: u32 = 20;
 
 pub fn start(settings: &Settings, launch: &Launch<'_>) -> anyhow::Result<(Child, Server)> {
     let (mut command, own_flags) = prepare(settings)?;
@@ -120,18 +123,25 @@ pub fn attach(settings: &Settings, url: &str) -> anyhow::Result<Server> {
 }
 
 /// Returns when the engine's process has ended or was stopped.
-pub async fn ended(mut child: Child) -> anyhow::Error {
+pub async fn ended(mut child: Child, kind: Kind) -> anyhow::Error {
     let mut stops = 0;
     // A profiler may stop the process for a moment.
     while stops < 4 {
         match timeout(POLL, child.wait()).await {
-            Ok(Ok(status)) => return anyhow!("the engine ended ({status})"),
+            Ok(Ok(status)) => {
+                let ending = if was_signalled(status) {
+                    Ending::by_signal(kind)
+                } else {
+                    Ending::Failed
+                };
+                return ending.explain(anyhow!("the engine ended ({status})"));
+            }
             Ok(Err(error)) => return error.into(),
             Err(_) if child.id().is_some_and(is_stopped) => stops += 1,
             Err(_) => stops = 0,
         }
     }
-    anyhow!("the engine was stopped by a signal")
+    Ending::Signalled.explain(anyhow!("the engine was stopped by a signal"))
 }
 
 /// Returns when an attached server no longer takes connections.
@@ -139,16 +149,23 @@ pub async fn detached(server: &Server) -> anyhow::Error {
     loop {
         sleep(10 * POLL).await;
         if let Err(error) = server.call("/v1/models", None).await {
-            return error;
+            return Ending::Vanished.explain(error);
         }
     }
 }
 
 /// Waits until a started engine listens. The agent limits the time of loading.
-pub async fn listening(server: &Server) {
-    while server.call("/health", None).await.is_err() {
+pub async fn listening(server: &Server, kind: Kind) -> anyhow::Result<()> {
+    let mut complaints = 0;
+    while let Err(error) = server.call("/health", None).await {
+        // The others answer 503 while they load, but vLLM listens only afterwards.
+        complaints += u32::from(kind == Kind::Vllm && error.is::<Complaint>());
+        if complaints == UNHEALTHY_POLLS {
+            return Err(error.context("the engine has started, but is not healthy"));
+        }
         sleep(POLL).await;
     }
+    Ok(())
 }
 
 /// Names a worker's cards. Their numbers count within the list that the agent itself was given.

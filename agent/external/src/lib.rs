@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 mod dialect;
+pub mod ending;
 mod files;
 mod group;
 mod http;

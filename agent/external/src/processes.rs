@@ -1,6 +1,8 @@
 //! Watches and ends an engine's processes. The worker adopts their orphans, so even those that leave its
 //! process group are found.
 
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
@@ -52,4 +54,17 @@ fn state_and_parent(pid: u32) -> Option<(char, u32)> {
     // They follow the program's name, which is in parentheses and may itself contain some.
     let mut fields = stat.rsplit_once(") ")?.1.split(' ');
     Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
+}
+
+/// Whether a process was ended by one of the signals that people send, and not by a fault of its own.
+pub fn was_signalled(status: ExitStatus) -> bool {
+    let sent = [
+        Signal::SIGKILL,
+        Signal::SIGTERM,
+        Signal::SIGINT,
+        Signal::SIGHUP,
+    ];
+    // A shell reports the signal of its child as an exit code.
+    let signal = status.signal().or(status.code().map(|code| code - 128));
+    sent.iter().any(|sent| signal == Some(*sent as i32))
 }

@@ -25,6 +25,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::dialect::{Facts, IMAGE_FLAG, Launch};
+use crate::ending::Ending;
 use crate::files::Model;
 use crate::group::Members;
 use crate::http::Server;
@@ -206,7 +207,7 @@ impl Worker<'_> {
         let serving = async {
             // The other ranks have no API, and get no jobs.
             if options.group().is_none_or(|group| group.rank == 0) {
-                launch::listening(&engine.server).await;
+                launch::listening(&engine.server, settings.kind).await?;
                 engine.facts = trial::facts(settings.kind, &engine.server).await?;
                 trial::try_out(&mut engine).await?;
             }
@@ -214,8 +215,8 @@ impl Worker<'_> {
         };
         tokio::select! {
             biased;
-            error = launch::ended(child) => Err(error),
-            error = members.lost() => Err(error),
+            error = launch::ended(child, settings.kind) => Err(error),
+            error = members.lost() => Err(Ending::Vanished.explain(error)),
             failed = serving => failed,
         }
     }

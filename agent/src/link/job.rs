@@ -5,8 +5,10 @@ use std::time::{Duration, Instant};
 
 use izar_common::chat::JobEvent;
 use izar_common::quic::{self, Connection, Receiver, Sender};
-use izar_common::wire::Wire;
 use izar_common::wire::agent::{Recall, Recalled, Resume, Resumed, Submit};
+use izar_common::wire::faults::Origin;
+use izar_common::wire::handshake::Open;
+use izar_common::wire::{self, Tagged, Wire};
 
 use super::kept::{GRACE, Kept};
 use super::pixels::Pixels;
@@ -26,6 +28,7 @@ const FLUSH_BYTES: usize = 64 << 10;
 /// Serves a job's stream until the job ends or the controller cancels it. If the connection is
 /// lost, the job runs on for [`GRACE`], because another controller may take over its turn.
 pub(super) async fn serve(
+    open: Open,
     workers: Workers,
     kept: Kept,
     pixels: Pixels,
@@ -33,8 +36,8 @@ pub(super) async fn serve(
     mut tx: Sender,
     mut rx: Receiver,
 ) {
-    let Submit { worker, mut job } =
-        match tokio::time::timeout(SUBMIT_LIMIT, rx.expect::<Submit>()).await {
+    let (Submit { worker, mut job }, origin) =
+        match tokio::time::timeout(SUBMIT_LIMIT, receive(open, &mut rx)).await {
             Ok(Ok(submit)) => submit,
             Ok(Err(error)) => {
                 connection.refuse_frame(&error);
@@ -47,16 +50,24 @@ pub(super) async fn serve(
         return quic::reset(&mut tx);
     };
     let entry = kept.begin(&mut job, &worker, workers.numerics(&worker), Instant::now());
-    let submitted = fetched
-        .map_err(|error| format!("{error:#}"))
-        .and_then(|memory| Ok((workers.submit(&worker, job)?, memory)));
-    let (job, _memory) = match submitted {
-        Ok(submitted) => submitted,
-        Err(reason) => {
-            let failed = JobEvent::Failed {
-                reason,
-                retryable: true,
-            };
+    let failed = |reason| JobEvent::Failed {
+        reason,
+        retryable: true,
+    };
+    let submitted = match (&fetched, origin) {
+        (Err(error), _) => Err(failed(format!("{error:#}"))),
+        (Ok(_memory), None) => workers.submit(&worker, job).map_err(failed),
+        (Ok(_memory), Some(origin)) => tokio::select! {
+            biased;
+            watched = workers.watch(&worker, job, origin) => {
+                watched.map_err(|loss| JobEvent::Lost(Box::new(Tagged(loss))))
+            }
+            () = abandoned(&mut tx, &mut rx) => return kept.forget(&entry, Instant::now()),
+        },
+    };
+    let job = match submitted {
+        Ok(job) => job,
+        Err(failed) => {
             kept.push(&entry, &failed, Instant::now());
             if tx.send(&failed).await.is_ok() {
                 quic::finish(&mut tx);
@@ -86,6 +97,14 @@ pub(super) async fn serve(
                 kept.forget(&entry, Instant::now());
             }
         }
+    }
+}
+
+async fn receive(open: Open, rx: &mut Receiver) -> Result<(Submit, Option<Origin>), wire::Error> {
+    let submit = rx.expect().await?;
+    match open {
+        Open::WatchedJob => Ok((submit, Some(rx.expect().await?))),
+        _ => Ok((submit, None)),
     }
 }
 
@@ -151,7 +170,15 @@ pub(super) async fn resume(kept: Kept, connection: Connection, mut tx: Sender, m
         let (mut growth, mut position) = (entry.growth(), 0);
         loop {
             growth.mark_unchanged();
-            while let Some(event) = entry.after(position) {
+            while let Some(mut event) = entry.after(position) {
+                if let JobEvent::Lost(loss) = &event
+                    && connection.level() < wire::level::FOURTH
+                {
+                    event = JobEvent::Failed {
+                        reason: loss.reason.clone(),
+                        retryable: true,
+                    };
+                }
                 tx.put(&event);
                 let JobEvent::Tokens { tokens, .. } = &event else {
                     tx.flush().await?;
@@ -180,6 +207,15 @@ pub(super) async fn recall(kept: Kept, connection: Connection, tx: Sender, rx: R
         capsule: kept.recall(turn),
     })
     .await;
+}
+
+/// Serves the stream of one order.
+pub(super) async fn remedy(workers: Workers, connection: Connection, mut rx: Receiver) {
+    match tokio::time::timeout(SUBMIT_LIMIT, rx.expect()).await {
+        Ok(Ok(remedy)) => workers.remedy(remedy),
+        Ok(Err(error)) => connection.refuse_frame(&error),
+        Err(_) => {}
+    }
 }
 
 /// Serves a stream that has one question and one answer.

@@ -146,7 +146,10 @@ impl Kept {
     /// job.
     pub fn find(&self, turn: TurnId, choice: u32) -> Option<Arc<Entry>> {
         let entry = self.all().entries.get(&(turn, choice)).cloned()?;
-        let failed = matches!(entry.log().end, Some(JobEvent::Failed { .. }));
+        let failed = matches!(
+            entry.log().end,
+            Some(JobEvent::Failed { .. } | JobEvent::Lost(_))
+        );
         (entry.whole && !failed).then_some(entry)
     }
 

@@ -1,17 +1,21 @@
 //! The jobs of one worker process: an outbox for frames to the worker, and an inbox for each job's
 //! events.
 //!
-//! A slow reader holds up nothing here. Its inbox merges consecutive tokens and vectors, so it never
-//! holds more than one answer. When the worker dies, every job fails at once.
+//! A slow reader holds up nothing here. When the worker dies, every job fails at once. A watched job
+//! that the worker fails gets its error only once a probe has shown that the worker still works.
+
+mod inbox;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use izar_common::chat::{DIMENSIONS, Inputs, Job, JobEvent, Logprobs, Task, Token};
-use izar_common::draft::Drafted;
+use izar_common::chat::{Job, JobEvent};
 use izar_common::wire::Tagged;
-use izar_common::wire::worker::{REASON, ToWorker};
-use tokio::sync::Notify;
+use izar_common::wire::faults::{Crash, Loss, Origin, Suspect, Suspicion};
+use izar_common::wire::worker::ToWorker;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+
+use inbox::Inbox;
 
 /// Most jobs in one worker, in multiples of its batch size. Each controller stops at 8; the rest
 /// allows for controllers that act on late reports.
@@ -22,13 +26,8 @@ pub const BATCHES_PER_WORKER: usize = 32;
 /// there is at most one for each accepted job.
 const OUTBOX: usize = 256;
 
-/// Most tokens in one event, so that it stays below 64 KiB. A token takes 5 bytes, or 200
-/// with log-probabilities and all alternatives.
-const TOKENS_PER_EVENT: usize = 4096;
-const LOGPROBS_PER_EVENT: usize = 256;
-
-/// Most bytes of vectors in one event, for the same reason. The longest vector has 32 KiB.
-const VECTOR_BYTES_PER_EVENT: usize = 48 << 10;
+/// Cancelled jobs that are kept as suspects.
+const ABANDONED: usize = 8;
 
 /// The jobs of one worker process, by ids that start at 1 for each process.
 #[derive(Debug)]
@@ -36,7 +35,11 @@ pub struct Jobs {
     table: Mutex<Table>,
     /// Notified when the outbox is filled.
     filled: Notify,
+    /// Notified when the worker has failed a watched job.
+    doubted: Notify,
     limit: usize,
+    /// Keeps suspects apart: a bystander takes one of `limit` permits, and any other suspect all.
+    apart: Arc<Semaphore>,
 }
 
 #[derive(Debug, Default)]
@@ -45,6 +48,16 @@ struct Table {
     closed: Option<String>,
     /// Why it takes no jobs for now.
     fenced: Option<String>,
+    /// Why it takes only probes.
+    suspended: Option<String>,
+    /// Watched jobs that it has failed, with their errors. They count towards its limit.
+    failed: Vec<(Arc<Inbox>, JobEvent)>,
+    /// Watched jobs that were cancelled since its last output. A client may give up before a hang is noticed.
+    abandoned: Vec<Arc<Inbox>>,
+    /// Counts the outputs for watched jobs.
+    outputs: u64,
+    /// Its crash, for the suspects that were waiting for their turn.
+    crash: Option<Crash>,
     last_id: u64,
     inboxes: HashMap<u64, Arc<Inbox>>,
     outbox: Vec<ToWorker>,
@@ -57,7 +70,9 @@ impl Jobs {
         Self {
             table: Mutex::default(),
             filled: Notify::new(),
+            doubted: Notify::new(),
             limit,
+            apart: Arc::new(Semaphore::new(limit)),
         }
     }
 
@@ -67,33 +82,74 @@ impl Jobs {
 
     /// Gives the worker a job, or returns why it cannot take it now.
     pub fn submit(self: &Arc<Self>, job: Job) -> Result<RunningJob, String> {
-        let inbox = Arc::new(Inbox::new(&job));
-        let mut table = self.table();
-        if let Some(reason) = table.closed.as_ref().or(table.fenced.as_ref()) {
+        self.admit(job, None)
+    }
+
+    /// The same for a watched job. A suspect first waits for those that it must not run beside.
+    /// Cancellation-safe.
+    pub async fn watch(self: &Arc<Self>, job: Job, origin: Origin) -> Result<RunningJob, Loss> {
+        let permits = match origin.suspicion {
+            Suspicion::None => 0,
+            Suspicion::Bystander => 1,
+            Suspicion::Likely | Suspicion::LastChance => self.limit as u32,
+        };
+        let mut apart = None;
+        if permits > 0 {
+            apart = self.apart.clone().acquire_many_owned(permits).await.ok();
+        }
+        let mut running = self.admit(job, Some(origin)).map_err(|reason| Loss {
+            reason,
+            crash: self.table().crash.clone().map(Tagged),
+        })?;
+        running.apart = apart;
+        Ok(running)
+    }
+
+    /// Gives the worker a job whatever its state and load.
+    pub fn probe(self: &Arc<Self>, job: Job) -> RunningJob {
+        self.enter(self.table(), job, None)
+    }
+
+    fn admit(self: &Arc<Self>, job: Job, origin: Option<Origin>) -> Result<RunningJob, String> {
+        let table = self.table();
+        let paused = table.fenced.as_ref().or(table.suspended.as_ref());
+        if let Some(reason) = table.closed.as_ref().or(paused) {
             return Err(reason.clone());
         }
-        if table.inboxes.len() >= self.limit {
+        if table.inboxes.len() + table.failed.len() >= self.limit {
             return Err(format!("the worker has {} jobs already", self.limit));
         }
         if table.outbox.len() >= OUTBOX {
             return Err("the worker takes no jobs at the moment".into());
         }
+        Ok(self.enter(table, job, origin))
+    }
+
+    fn enter(
+        self: &Arc<Self>,
+        mut table: MutexGuard<'_, Table>,
+        job: Job,
+        origin: Option<Origin>,
+    ) -> RunningJob {
+        let inbox = Arc::new(Inbox::new(&job, origin));
         table.last_id += 1;
         let id = table.last_id;
         table.inboxes.insert(id, inbox.clone());
         table.outbox.push(ToWorker::Submit { id, job });
         drop(table);
         self.filled.notify_one();
-        Ok(RunningJob {
+        RunningJob {
             jobs: self.clone(),
             id,
             inbox,
-        })
+            apart: None,
+        }
     }
 
     /// Returns whether the worker has a job.
     pub fn busy(&self) -> bool {
-        !self.table().inboxes.is_empty()
+        let table = self.table();
+        !table.inboxes.is_empty() || !table.failed.is_empty()
     }
 
     /// Waits until there are frames for the worker and takes all of them. Cancellation-safe.
@@ -109,52 +165,113 @@ impl Jobs {
 
     /// Distributes the events of a step. Events of cancelled jobs are dropped.
     pub fn deliver(&self, events: Vec<(u64, JobEvent)>) {
-        let mut table = self.table();
+        let table = &mut *self.table();
         for (id, event) in events {
-            let ended = table
-                .inboxes
-                .get(&id)
-                .is_some_and(|inbox| inbox.push(event));
-            if ended {
+            let Some(inbox) = table.inboxes.get(&id) else {
+                continue;
+            };
+            if inbox.origin.is_some() {
+                if let JobEvent::Failed {
+                    retryable: true, ..
+                } = event
+                {
+                    table.failed.push((inbox.clone(), event));
+                    table.inboxes.remove(&id);
+                    self.doubted.notify_one();
+                    continue;
+                }
+                table.outputs += 1;
+                table.abandoned.clear();
+            }
+            if inbox.push(event) {
                 table.inboxes.remove(&id);
             }
         }
     }
 
+    /// A number that grows while the worker answers requests.
+    pub fn outputs(&self) -> u64 {
+        self.table().outputs
+    }
+
+    /// Waits until the worker has failed watched jobs, and returns their number.
+    pub async fn until_failed(&self) -> usize {
+        loop {
+            let count = self.table().failed.len();
+            if count > 0 {
+                return count;
+            }
+            self.doubted.notified().await;
+        }
+    }
+
+    /// Gives the first `count` failed jobs their errors. Later ones need a probe of their own.
+    pub fn release(&self, count: usize) {
+        let failed = &mut self.table().failed;
+        for (inbox, error) in failed.drain(..count.min(failed.len())) {
+            inbox.push(error);
+        }
+    }
+
     /// Fails every job as retryable, and refuses later ones: the worker is gone.
     pub fn close(&self, reason: &str) {
-        let mut table = self.table();
-        table.closed.get_or_insert_with(|| reason.to_owned());
-        table.outbox.clear();
-        for (_, inbox) in table.inboxes.drain() {
-            inbox.push(JobEvent::Failed {
-                reason: reason.to_owned(),
-                retryable: true,
-            });
-        }
+        self.table().closed.get_or_insert_with(|| reason.to_owned());
+        self.evict(reason, |_| None);
+        self.table().outbox.clear();
     }
 
     /// With a reason, refuses new jobs and fails the running ones as retryable. With `None`, takes
     /// jobs again.
     pub fn fence(&self, reason: Option<&str>) {
+        self.table().fenced = reason.map(str::to_owned);
+        if let Some(reason) = reason {
+            self.evict(reason, |_| None);
+        }
+    }
+
+    /// Like [`Jobs::fence`], but the running jobs stay.
+    pub fn suspend(&self, reason: Option<&str>) {
         let mut table = self.table();
-        table.fenced = reason.map(str::to_owned);
-        let Some(reason) = reason else { return };
-        let ended: Vec<(u64, Arc<Inbox>)> = table.inboxes.drain().collect();
-        for (id, inbox) in ended {
-            inbox.push(JobEvent::Failed {
-                reason: reason.to_owned(),
-                retryable: true,
-            });
+        table.suspended = reason.map(str::to_owned);
+        table.crash = None;
+    }
+
+    /// Ends every job, so that it continues elsewhere. `blame` gets the watched ones, and returns their crash.
+    pub fn evict(&self, reason: &str, blame: impl FnOnce(Vec<Suspect>) -> Option<Crash>) {
+        let table = &mut *self.table();
+        let mut ended = std::mem::take(&mut table.abandoned);
+        ended.extend(table.failed.drain(..).map(|(inbox, _)| inbox));
+        for (id, inbox) in table.inboxes.drain() {
+            ended.push(inbox);
             table.outbox.push(ToWorker::Cancel { id });
         }
-        drop(table);
+        if let Some(crash) = blame(ended.iter().filter_map(|inbox| inbox.suspect()).collect()) {
+            table.crash = Some(crash);
+        }
+        for inbox in ended {
+            let reason = reason.to_owned();
+            inbox.push(match inbox.origin {
+                Some(_) => {
+                    let crash = table.crash.clone().map(Tagged);
+                    JobEvent::Lost(Box::new(Tagged(Loss { reason, crash })))
+                }
+                None => JobEvent::Failed {
+                    reason,
+                    retryable: true,
+                },
+            });
+        }
         self.filled.notify_one();
     }
 
     fn cancel(&self, id: u64) {
         let mut table = self.table();
-        if table.inboxes.remove(&id).is_some() {
+        if let Some(inbox) = table.inboxes.remove(&id) {
+            // One that had outputs has usually reached a stop string.
+            let is_unanswered = inbox.suspect().is_some_and(|one| one.outputs == 0);
+            if is_unanswered && table.abandoned.len() < ABANDONED {
+                table.abandoned.push(inbox);
+            }
             table.outbox.push(ToWorker::Cancel { id });
             drop(table);
             self.filled.notify_one();
@@ -168,6 +285,7 @@ pub struct RunningJob {
     jobs: Arc<Jobs>,
     id: u64,
     inbox: Arc<Inbox>,
+    apart: Option<OwnedSemaphorePermit>,
 }
 
 impl RunningJob {
@@ -192,180 +310,14 @@ impl Drop for RunningJob {
     }
 }
 
-#[derive(Debug)]
-struct Inbox {
-    waiting: Mutex<Waiting>,
-    filled: Notify,
-}
-
-/// Tokens or vectors that the reader has not taken yet, followed by the end if it has arrived.
-#[derive(Debug)]
-struct Waiting {
-    /// Whether the job is for embeddings. If so, positions count inputs, otherwise tokens.
-    embeds: bool,
-    vectors: Vec<Vec<f32>>,
-    tokens: Vec<Token>,
-    /// One for each token if the job asks for log-probabilities, else empty.
-    logprobs: Vec<Logprobs>,
-    drafted: Drafted,
-    /// Whether the job asks for log-probabilities.
-    scored: bool,
-    /// The position of the next token or vector from the worker, and the limit that no position may
-    /// reach.
-    next: u32,
-    limit: u32,
-    end: Option<JobEvent>,
-}
-
-impl Inbox {
-    fn new(job: &Job) -> Self {
-        let (next, limit) = match &job.task {
-            Task::Tune(_) => (0, 0),
-            Task::Answer | Task::Adapted(_) | Task::Illustrated(_) | Task::Transcribe(_) => (
-                u32::try_from(job.delivered.len()).unwrap_or(u32::MAX),
-                job.sampling.max_tokens.saturating_add(job.echoed() as u32),
-            ),
-            Task::Embed(Inputs { lengths, delivered }) => (*delivered, lengths.len() as u32),
-        };
-        let waiting = Waiting {
-            embeds: matches!(job.task, Task::Embed(_)),
-            vectors: Vec::new(),
-            tokens: Vec::new(),
-            logprobs: Vec::new(),
-            drafted: Drafted::NONE,
-            scored: job.sampling.logprobs.is_some(),
-            next,
-            limit,
-            end: None,
-        };
-        Self {
-            waiting: Mutex::new(waiting),
-            filled: Notify::new(),
-        }
-    }
-
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting
-            .lock()
-            .expect("no panic while the lock is held")
-    }
-
-    /// Adds an event and returns whether it was the last. Tokens or vectors that do not continue the
-    /// answer fail the job.
-    fn push(&self, event: JobEvent) -> bool {
-        let mut waiting = self.waiting();
-        let end = match event {
-            JobEvent::Tokens {
-                position,
-                tokens,
-                logprobs,
-            } => {
-                let complete = logprobs.len() == if waiting.scored { tokens.len() } else { 0 };
-                if !waiting.embeds && waiting.continues(position, tokens.len()) && complete {
-                    waiting.next += tokens.len() as u32;
-                    waiting.tokens.extend(tokens);
-                    waiting.logprobs.extend(logprobs);
-                    None
-                } else {
-                    Some(astray("tokens"))
-                }
-            }
-            JobEvent::Embeddings { first, vectors } => {
-                let short = vectors.iter().all(|vector| vector.len() <= DIMENSIONS);
-                if waiting.embeds && waiting.continues(first, vectors.len()) && short {
-                    waiting.next += vectors.len() as u32;
-                    waiting.vectors.extend(vectors);
-                    None
-                } else {
-                    Some(astray("embeddings"))
-                }
-            }
-            JobEvent::Drafted(drafted) => {
-                waiting.drafted += *drafted;
-                None
-            }
-            JobEvent::Failed { reason, retryable } => Some(JobEvent::Failed {
-                reason: reason.chars().take(REASON).collect(),
-                retryable,
-            }),
-            JobEvent::Refused { reason } => Some(JobEvent::Refused {
-                reason: reason.chars().take(REASON).collect(),
-            }),
-            done @ (JobEvent::Done { .. } | JobEvent::Tuned(_)) => Some(done),
-        };
-        let ended = end.is_some();
-        if ended {
-            waiting.end = end;
-        }
-        drop(waiting);
-        self.filled.notify_one();
-        ended
-    }
-
-    fn pop(&self) -> Option<JobEvent> {
-        let mut waiting = self.waiting();
-        if !waiting.vectors.is_empty() {
-            return Some(waiting.embeddings());
-        }
-        if let Some(drafted) = std::mem::take(&mut waiting.drafted).any() {
-            return Some(JobEvent::Drafted(Tagged(drafted)));
-        }
-        if waiting.tokens.is_empty() {
-            return waiting.end.take();
-        }
-        let position = waiting.next - waiting.tokens.len() as u32;
-        let most = if waiting.scored {
-            LOGPROBS_PER_EVENT
-        } else {
-            TOKENS_PER_EVENT
-        };
-        let cut = waiting.tokens.len().min(most);
-        let rest = waiting.tokens.split_off(cut);
-        let tokens = std::mem::replace(&mut waiting.tokens, rest);
-        let cut = if waiting.scored { cut } else { 0 };
-        let rest = waiting.logprobs.split_off(cut);
-        let logprobs = std::mem::replace(&mut waiting.logprobs, rest);
-        Some(JobEvent::Tokens {
-            position,
-            tokens,
-            logprobs,
-        })
-    }
-}
-
-impl Waiting {
-    /// Whether this many tokens or vectors may come next.
-    fn continues(&self, position: u32, count: usize) -> bool {
-        let room = self.limit.saturating_sub(self.next) as usize;
-        position == self.next && count <= room
-    }
-
-    /// Takes as many vectors as fit into an event.
-    fn embeddings(&mut self) -> JobEvent {
-        let first = self.next - self.vectors.len() as u32;
-        let each = 4 * self.vectors[0].len().max(1);
-        let cut = (VECTOR_BYTES_PER_EVENT / each).min(self.vectors.len());
-        let rest = self.vectors.split_off(cut);
-        JobEvent::Embeddings {
-            first,
-            vectors: std::mem::replace(&mut self.vectors, rest),
-        }
-    }
-}
-
-/// The end of a job whose worker sent something that the job cannot have.
-fn astray(what: &str) -> JobEvent {
-    JobEvent::Failed {
-        reason: format!("the worker sent {what} that do not continue the answer"),
-        retryable: true,
-    }
-}
-
 #[cfg(test)]
 mod interleavings;
 
 #[cfg(test)]
 mod tests {
+    use izar_common::chat::{DIMENSIONS, Inputs, Logprobs, Task, Token};
+
+    use super::inbox::*;
     use super::*;
     use izar_common::chat::{Class, Finish, Sampling, Usage};
     use izar_common::id::{Hash, TurnId};

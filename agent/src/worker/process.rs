@@ -22,7 +22,8 @@ use izar_common::vitals::Vital;
 use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::worker::{FromWorker, REPORTS, ToWorker};
 use izar_common::wire::{Reader, Tagged, Writer, pixels};
-use izar_external::processes::{GRACE, is_stopped};
+use izar_external::ending::Ending;
+use izar_external::processes::{GRACE, is_stopped, was_signalled};
 use izar_external::settings::Settings;
 use izar_external::worker::{SETUP, Setup};
 use izar_kernels::startup::{GRAPHS_VARIABLE, TIMEOUT_VARIABLE};
@@ -33,6 +34,7 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::process::{Child, Command};
 
+use super::crashes::Cause;
 use super::files::Files;
 use super::jobs::Jobs;
 use super::pulse::Pulse;
@@ -68,6 +70,8 @@ pub struct Ready {
 /// A running worker process.
 pub struct Process {
     child: Child,
+    /// The child forgets its id once it has been waited for.
+    pid: Option<u32>,
     /// The socket and the files of an external engine.
     private: Option<TempDir>,
     /// Whether the model computes in steps. The echo model only waits, for as long as configured,
@@ -131,6 +135,7 @@ impl Process {
         drop(command);
         let (rx, tx) = UnixStream::from_std(ours)?.into_split();
         Ok(Self {
+            pid: child.id(),
             child,
             private,
             steps: false,
@@ -142,7 +147,7 @@ impl Process {
     }
 
     pub fn pid(&self) -> Option<u32> {
-        self.child.id()
+        self.pid
     }
 
     /// Makes the next [`Process::load`] load a draft model too.
@@ -219,8 +224,9 @@ impl Process {
         on_load: impl Fn(Load),
         on_sketch: impl Fn(Sketch),
         on_fall_back: impl Fn(String),
-    ) -> String {
-        let (pid, steps) = (self.child.id(), self.steps);
+    ) -> (String, Cause) {
+        let (pid, steps) = (self.pid, self.steps);
+        let earlier_kills = out_of_memory_kills();
         let pulse = Pulse::new(Instant::now(), self.engine.device, self.card_timeout);
         let cause = match self.engine.cards().len() {
             0 => "",
@@ -239,14 +245,22 @@ impl Process {
                     }
                     // Not counted as progress: a worker whose step hangs still sends sketches.
                     Ok(Some(FromWorker::Sketch(sketch))) => on_sketch(sketch),
-                    Ok(Some(FromWorker::Unloadable { reason })) => return reason,
+                    Ok(Some(FromWorker::Unloadable { reason })) => {
+                        let cause = match Ending::of(&reason) {
+                            Ending::Failed => Cause::Crashed,
+                            Ending::Vanished => Cause::Vanished,
+                            Ending::Signalled => Cause::Signalled,
+                        };
+                        return (reason, Some(cause));
+                    }
                     Ok(Some(FromWorker::FellBack { reason })) => on_fall_back(reason),
                     Ok(Some(FromWorker::Starting { .. })) => {}
                     Ok(Some(FromWorker::Ready { .. })) => {
-                        return "the worker reported twice that it is ready".to_owned();
+                        let reason = "the worker reported twice that it is ready";
+                        return (reason.to_owned(), Some(Cause::Crashed));
                     }
-                    Ok(None) => return "the worker died".to_owned(),
-                    Err(error) => return format!("the worker died: {error}"),
+                    Ok(None) => return ("the worker died".to_owned(), None),
+                    Err(error) => return (format!("the worker died: {error}"), None),
                 }
             }
         };
@@ -257,12 +271,31 @@ impl Process {
                 }
             }
         };
-        tokio::select! {
-            reason = reading => reason,
-            reason = writing => reason,
-            reason = until_stopped(pid, || gap(jobs)) => reason,
-            reason = until_hung(jobs, &frames, pulse), if steps => reason + cause,
-        }
+        let (reason, known) = tokio::select! {
+            ended = reading => ended,
+            reason = writing => (reason, None),
+            reason = until_stopped(pid, || gap(jobs)) => return (reason, Cause::Ended),
+            reason = until_hung(jobs, &frames, pulse), if steps => return (reason + cause, Cause::Crashed),
+        };
+        jobs.suspend(Some(&reason));
+        let cause = match known {
+            Some(cause) => cause,
+            None => match tokio::time::timeout(END_LIMIT, self.child.wait()).await {
+                Ok(Ok(status)) if was_signalled(status) => Cause::Ended,
+                Ok(_) => Cause::Crashed,
+                Err(_) => Cause::Vanished,
+            },
+        };
+        // The kernel sends the same signal as an operator.
+        let is_out_of_memory = out_of_memory_kills() != earlier_kills;
+        (
+            reason,
+            if is_out_of_memory {
+                Cause::Crashed
+            } else {
+                cause
+            },
+        )
     }
 
     /// Closes the socket, waits for the process, and kills it if necessary. Returns its exit status
@@ -270,6 +303,7 @@ impl Process {
     pub async fn end(self) -> Option<String> {
         let Self {
             mut child,
+            pid,
             rx,
             tx,
             private,
@@ -279,7 +313,7 @@ impl Process {
         // An external engine is in its worker's process group, and must end even if the worker was killed.
         let group = private
             .as_ref()
-            .and(child.id())
+            .and(pid)
             .map(|pid| Pid::from_raw(pid as i32));
         let signal = |signal| group.map(|group| killpg(group, signal));
         signal(Signal::SIGCONT);
@@ -311,6 +345,19 @@ async fn write(tx: &mut Writer<OwnedWriteHalf>, frames: Vec<ToWorker>) -> std::i
         tx.put(&frame);
     }
     tx.flush().await
+}
+
+/// How many processes the kernel has killed for lack of memory: in this control group, or else on this server.
+fn out_of_memory_kills() -> Option<u64> {
+    let read = |path: &str| std::fs::read_to_string(path).ok();
+    let of_group = read("/proc/self/cgroup").and_then(|groups| {
+        let group = groups.lines().find_map(|line| line.strip_prefix("0::"))?;
+        read(&format!("/sys/fs/cgroup{group}/memory.events"))
+    });
+    let counters = of_group.or_else(|| read("/proc/vmstat"))?;
+    counters
+        .lines()
+        .find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok())
 }
 
 /// Time until the next check.

@@ -1,6 +1,8 @@
 //! One worker from start to stop: fetch the model, load it, serve jobs, and start over if the
 //! process dies.
 
+mod faults;
+
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -15,13 +17,14 @@ use izar_common::prefix::Sketch;
 use izar_common::seal::DataKey;
 use izar_common::wire::agent::{EngineOptions, WorkerSpec};
 use izar_external::settings::offers;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::Options;
+use super::crashes::{Cause, Crashes};
 use super::files::{self, Files, Sources, damaged};
 use super::graphs::Graphs;
-use super::jobs::{Jobs, RunningJob};
+use super::jobs::Jobs;
 use super::process::{Process, Ready};
 use super::tail::Tail;
 use crate::backoff::Backoff;
@@ -55,6 +58,8 @@ pub struct Replica {
     draft_key: OnceLock<DataKey>,
     pub tail: Tail,
     seen: Mutex<Seen>,
+    /// Those of the whole agent, because they outlast their workers.
+    crashes: Arc<Mutex<Crashes>>,
     /// Notified whenever a new report would differ.
     changed: watch::Sender<()>,
 }
@@ -81,6 +86,10 @@ struct Seen {
     sketch: Option<Arc<Sketch>>,
     /// Why its process uses slower kernels.
     fall_backs: Vec<String>,
+    /// Its process has failed its probes.
+    is_broken: bool,
+    /// Ends its process, with a reason.
+    restart: Option<oneshot::Sender<String>>,
 }
 
 /// Why one run of the worker ended.
@@ -99,6 +108,7 @@ impl Replica {
         threads: u32,
         cpus: Vec<u32>,
         fit: Fit,
+        crashes: Arc<Mutex<Crashes>>,
         changed: watch::Sender<()>,
     ) -> Self {
         let status = Status {
@@ -123,7 +133,10 @@ impl Replica {
                 jobs: None,
                 sketch: None,
                 fall_backs: Vec::new(),
+                is_broken: false,
+                restart: None,
             }),
+            crashes,
             changed,
         }
     }
@@ -211,7 +224,10 @@ impl Replica {
         if (fit.share == 0) != (seen.status.fit.share == 0) {
             let worker = &self.spec.worker;
             match fit.share {
-                0 => log::warn!(worker:%, reason = fit.reason; "worker fenced"),
+                0 => {
+                    log::warn!(worker:%, reason = fit.reason; "worker fenced");
+                    self.crashes().withdraw(worker);
+                }
                 share => log::info!(worker:%, share; "worker no longer fenced"),
             }
         }
@@ -223,13 +239,13 @@ impl Replica {
         self.changed.send_replace(());
     }
 
-    /// Gives the worker a job, or returns why it cannot take it now.
-    pub fn submit(&self, job: Job) -> Result<RunningJob, String> {
+    /// The jobs that this one can join, or why the worker cannot take it now.
+    pub fn jobs_for(&self, job: &Job) -> Result<Arc<Jobs>, String> {
         if job.revision != self.spec.revision {
             return Err("the worker runs another revision of the model".into());
         }
         let jobs = self.seen().jobs.clone();
-        jobs.ok_or("the worker is not ready")?.submit(job)
+        jobs.ok_or_else(|| "the worker is not ready".into())
     }
 
     /// Returns whether the worker has a job.
@@ -254,6 +270,10 @@ impl Replica {
                 End::Failed { reason, ready } => (reason, ready),
             };
             graphs = graphs.after(&reason);
+            // An attached server refuses connections while it restarts.
+            if ready.is_none() && !self.spec.engine.is_attached() {
+                self.crashes().failed_to_start(worker);
+            }
             if ready.is_some_and(|time| time >= HEALTHY) {
                 backoff.reset();
                 failures = 0;
@@ -357,6 +377,7 @@ impl Replica {
             let mut seen = self.seen();
             seen.sketch = None;
             seen.fall_backs.clear();
+            seen.is_broken = false;
             seen.jobs.take()
         };
         if let Some(jobs) = jobs {
@@ -472,8 +493,11 @@ impl Replica {
         let ready = Instant::now();
         log::info!(worker:%, pid = process.pid(), load_ms = begun.elapsed().as_millis() as u64, numerics:%; "worker ready");
         let jobs = Arc::new(Jobs::new(self.spec.engine.max_batch));
+        let (restart, ordered) = oneshot::channel();
+        self.crashes().restarted(worker);
         {
             let mut seen = self.seen();
+            seen.restart = Some(restart);
             jobs.fence((seen.status.fit.share == 0).then_some(seen.status.fit.reason.as_str()));
             seen.jobs = Some(jobs.clone());
         }
@@ -496,7 +520,14 @@ impl Replica {
                 false => status.detail += &format!("; {reason}"),
             })
         };
-        let reason = process.carry(&jobs, load, hold, fall_back).await;
+        let load_time = ready - begun;
+        let (reason, cause) = tokio::select! {
+            ended = process.carry(&jobs, load, hold, fall_back) => ended,
+            reason = self.examine(&jobs, load_time) => (reason, Cause::Ended),
+            Ok(reason) = ordered => (reason, Cause::Ended),
+        };
+        jobs.suspend(Some(&reason));
+        jobs.evict(&reason, |present| self.record(cause, present, load_time));
         jobs.close(&reason);
         (reason, Some(ready.elapsed()))
     }

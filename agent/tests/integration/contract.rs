@@ -227,7 +227,7 @@ impl Running {
                     self.logprobs.entry(number).or_default().extend(logprobs);
                 }
                 JobEvent::Drafted(_) => {}
-                JobEvent::Embeddings { .. } | JobEvent::Tuned(_) => {
+                JobEvent::Embeddings { .. } | JobEvent::Tuned(_) | JobEvent::Lost(_) => {
                     panic!("job {number} asked for text")
                 }
                 JobEvent::Done { .. } => self.ended += 1,

@@ -327,7 +327,10 @@ fn a_worker_embeds_jobs_side_by_side_and_refuses_to_write_text() {
                     assert!(reason.contains("writes no text"), "{reason}");
                     ended += 1;
                 }
-                JobEvent::Tokens { .. } | JobEvent::Tuned(_) | JobEvent::Drafted(_) => {
+                JobEvent::Tokens { .. }
+                | JobEvent::Tuned(_)
+                | JobEvent::Lost(_)
+                | JobEvent::Drafted(_) => {
                     panic!("an encoder writes no text")
                 }
             }

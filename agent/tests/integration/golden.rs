@@ -302,7 +302,7 @@ fn answers_with(
                     given[number as usize].1.extend(logprobs);
                 }
                 JobEvent::Drafted(_) => {}
-                JobEvent::Embeddings { .. } | JobEvent::Tuned(_) => {
+                JobEvent::Embeddings { .. } | JobEvent::Tuned(_) | JobEvent::Lost(_) => {
                     panic!("job {number} asked for text")
                 }
                 JobEvent::Done { .. } => left -= 1,

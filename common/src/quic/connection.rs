@@ -126,7 +126,10 @@ impl Connection {
             .map_err(lost)?;
         let mut tx = Sender::new(tx);
         tx.put(&open);
-        if !matches!(open, Open::Job | Open::Blob | Open::Pieces) {
+        if !matches!(
+            open,
+            Open::Job | Open::WatchedJob | Open::Blob | Open::Pieces
+        ) {
             tx.flush()
                 .await
                 .map_err(|error| Error::Lost(error.to_string()))?;
@@ -315,6 +318,7 @@ fn allowed(opener: Role, other: Role, open: Open) -> Option<Direction> {
             Agent,
             Open::Job | Open::Resume | Open::Recall | Open::Logs | Open::Computed,
         )
+        | (Controller, Agent, Open::WatchedJob | Open::Remedy)
         | (
             Controller,
             Controller,

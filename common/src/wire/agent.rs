@@ -29,7 +29,10 @@ pub enum Up {
     Report(Box<Report>),
     /// Which prompt prefixes a worker has cached. Separate from reports, which are sent many times
     /// a second: a sketch is sent once, and again when it changes.
-    Sketch { worker: WorkerId, sketch: Sketch },
+    Sketch {
+        worker: WorkerId,
+        sketch: Sketch,
+    },
     /// The state of the agent's machine: sent at the start and after changes, at most once a
     /// minute.
     Machine(Machine),
@@ -45,6 +48,7 @@ pub enum Up {
     Troubles(Tagged<Troubles>),
     /// Sent when it changes.
     ModelDisk(Tagged<ModelDisk>),
+    Faults(Tagged<super::faults::Faults>),
 }
 impl Wire for Up {
     const TYPE: u16 = 16;
@@ -58,6 +62,7 @@ impl Up {
             Self::Report(_) | Self::Sketch { .. } | Self::Machine(_) => level::FIRST,
             Self::FellBack(_) | Self::Cards(_) | Self::Used(_) | Self::Engines(_) => level::SECOND,
             Self::Troubles(_) | Self::ModelDisk(_) => level::THIRD,
+            Self::Faults(_) => level::FOURTH,
         }
     }
 }

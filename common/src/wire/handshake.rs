@@ -84,6 +84,10 @@ pub enum Open {
     Report,
     /// Controller to agent, bidirectional: the tokens that it has computed for some turns (`wire::computed`).
     Computed,
+    /// Like `Job`, for a request that is remembered if its worker crashes (`wire::faults`).
+    WatchedJob,
+    /// Controller to agent, bidirectional: one order, without an answer (`wire::faults`).
+    Remedy,
 }
 impl Wire for Open {
     const TYPE: u16 = 3;

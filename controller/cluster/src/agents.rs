@@ -44,7 +44,7 @@ mod tripwire;
 
 pub use izar_scheduler::routing::NoPlace;
 
-pub use job::{AgentLost, JobStream, Seat};
+pub use job::{AgentLost, JobStream, Seat, Watch};
 use roster::Roster;
 use tripwire::Tripwires;
 
@@ -111,6 +111,7 @@ impl Agents {
                 () = tasks::restarting("planner", (), |()| lead::run(&inner)) => {}
                 () = tasks::restarting("footprints", (), |()| footprints::run(&inner)) => {}
                 () = tasks::restarting("scaling", (), |()| scaling::run(&inner)) => {}
+                () = tasks::restarting("sick-workers", (), |()| inner.roster.treat()) => {}
                 () = inner.stop.cancelled() => {}
             }
         }));
@@ -138,8 +139,8 @@ impl Agents {
     /// Sends a job to the worker that has the least to do for it, or returns why none can take it.
     ///
     /// Dropping the future or the stream cancels the job.
-    pub async fn submit(&self, job: Job) -> Result<JobStream, NoPlace> {
-        self.inner.roster.submit(job, &[]).await
+    pub async fn submit(&self, job: Job, watch: &Watch) -> Result<JobStream, NoPlace> {
+        self.inner.roster.submit(job, &[], Some(watch)).await
     }
 
     /// Like `submit`, for a job that some workers have just failed: they get it only if no other
@@ -148,13 +149,25 @@ impl Agents {
         &self,
         job: Job,
         avoid: &[WorkerId],
+        watch: Option<&Watch>,
     ) -> Result<JobStream, NoPlace> {
-        self.inner.roster.submit(job, avoid).await
+        self.inner.roster.submit(job, avoid, watch).await
     }
 
     /// Sends a job to the worker that had an earlier one, whatever its load.
-    pub async fn submit_to(&self, seat: &Seat, job: Job) -> JobStream {
-        self.inner.roster.submit_to(seat, job).await
+    pub async fn submit_to(&self, seat: &Seat, job: Job, watch: Option<&Watch>) -> JobStream {
+        self.inner.roster.submit_to(seat, job, watch).await
+    }
+
+    /// Fails for a request that is known to crash workers.
+    pub fn check(&self, watch: &Watch) -> Result<(), NoPlace> {
+        let judge = |fleet: &mut Fleet| fleet.suspects.judge(&watch.request);
+        self.inner.roster.with_fleet(judge).map(drop)
+    }
+
+    /// Counts a request that `worker` has finished, after the workers `failed` had answered it with an error.
+    pub fn finished(&self, watch: &Watch, worker: &WorkerId, failed: &[WorkerId]) {
+        self.inner.roster.finished(&watch.request, worker, failed);
     }
 
     /// Returns how many jobs the workers of a deployment can take.

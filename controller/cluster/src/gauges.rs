@@ -126,6 +126,33 @@ pub fn measure(metrics: &Metrics, raft: &Raft, agents: &Agents) {
             samples(&[("worker", worker.as_str())], 1.0);
         }
     });
+    let failing = agents.clone();
+    let help = "1 for a worker that fails requests which its peers finish.";
+    metrics.numbers("izar_worker_failing", help, Kind::Gauge, move |samples| {
+        for worker in failing
+            .fleet()
+            .agents
+            .values()
+            .flat_map(|view| view.failing.keys())
+        {
+            samples(&[("worker", worker.as_str())], 1.0);
+        }
+    });
+    let crashed = agents.clone();
+    let help = "1 for a key whose request is refused because it crashes workers.";
+    metrics.numbers(
+        "izar_request_crashes_workers",
+        help,
+        Kind::Gauge,
+        move |samples| {
+            for (key, deployment) in crashed.fleet().suspects.refused() {
+                samples(
+                    &[("key", key.as_str()), ("deployment", deployment.as_str())],
+                    1.0,
+                );
+            }
+        },
+    );
     type Value = fn(&WorkerReport) -> u32;
     let load: [(&str, &str, Value); 4] = [
         (

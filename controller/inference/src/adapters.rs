@@ -72,8 +72,8 @@ impl<'a> Visit<'a> {
                 .map_err(|reason| Error::NoReplica { reason })?;
         }
         let mut stream = match &self.seat {
-            Some(seat) => agents.submit_to(seat, job).await,
-            None => agents.submit_avoiding(job, &self.avoid).await?,
+            Some(seat) => agents.submit_to(seat, job, None).await,
+            None => agents.submit_avoiding(job, &self.avoid, None).await?,
         };
         self.seat = Some(stream.seat());
         match stream.next().await {

@@ -212,6 +212,11 @@ pub enum Error {
     /// The answer broke off. The same request may succeed if it is repeated.
     #[error("the answer was interrupted: {reason}")]
     Interrupted { reason: String },
+    #[error(
+        "this request has crashed the model's workers three times, and is refused for up to 30 minutes; \
+         change or shorten it, and tell an operator"
+    )]
+    CrashesWorkers,
     #[error("the hosted provider of {model} {reason}")]
     Provider { model: String, reason: String },
     #[error(
@@ -455,6 +460,7 @@ impl Error {
                 Some(*retry_after_s),
             ),
             Error::Interrupted { .. } => row(503, SERVER, "interrupted", Some(1)),
+            Error::CrashesWorkers => row(400, REQUEST, "request_crashes_workers", None),
             Error::Provider { .. } => row(503, SERVER, "provider_unavailable", Some(2)),
             Error::ProviderNotAllowed { .. } => row(403, REQUEST, "provider_not_allowed", None),
             Error::Stopping => row(503, SERVER, "stopping", Some(1)),
@@ -505,7 +511,8 @@ impl From<NoPlace> for Error {
                 name: id.to_string(),
                 models: Vec::new(),
             },
-            NoPlace::NoReplicaReady { .. } => Error::NoReplica { reason },
+            NoPlace::CrashesWorkers => Error::CrashesWorkers,
+            NoPlace::NoReplicaReady { .. } | NoPlace::Spared { .. } => Error::NoReplica { reason },
             NoPlace::AllFull { .. } => Error::ReplicasFull { reason },
         }
     }
@@ -812,6 +819,7 @@ mod tests {
             true,
         );
         check(Error::Stopping, 503, "stopping", true);
+        check(Error::CrashesWorkers, 400, "request_crashes_workers", false);
         check(
             Error::Failed { reason: text() },
             500,

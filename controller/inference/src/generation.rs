@@ -28,8 +28,8 @@ use vectors::Vectors;
 /// is not retried.
 pub const ATTEMPTS: u32 = 3;
 
-/// How many lost agents count as one failed worker. An agent runs in a separate process that a job
-/// is unlikely to crash, so losing it says little about the job.
+/// How many lost agents or workers count as one error. A loss alone says little about the job, and
+/// `izar_scheduler::suspects` limits the crashes that it may have caused.
 pub const AGENTS_FOR_A_WORKER: u32 = 3;
 
 /// The result of one event.
@@ -235,6 +235,7 @@ impl Generation {
                 self.usage.drafted += *drafted;
                 Step::default()
             }
+            JobEvent::Lost(loss) => self.agent_lost(loss.0.reason),
             JobEvent::Tuned(_) => broken("the worker does not keep the adapter".to_owned()),
             JobEvent::Refused { reason } => Step {
                 end: Some(End::Refused { reason }),

@@ -6,6 +6,7 @@ use izar_common::health::{Generation, Load, Report, WorkerReport, WorkerState};
 use izar_common::id::{DeploymentId, Hash, NodeId, NumericsId, WorkerId};
 use izar_common::manifest::{File, Kind, Manifest};
 use izar_common::wire::agent::EngineOptions;
+use izar_common::wire::faults::{Crash, Fingerprint, Origin, Suspect, Suspicion};
 use izar_state::{Config, Constraints, Deployment, Model, Placement};
 
 use crate::fleet::Fleet;
@@ -169,5 +170,24 @@ pub fn gpu(id: &str, state: State) -> View {
         cuda: Some(0),
         reason: "Xid 95".into(),
         ..View::new(id.parse().unwrap(), 0, state)
+    }
+}
+
+/// A crash of `m.0`, whose suspects have these digests and had just begun.
+pub fn crash(number: u64, suspects: &[(u64, Suspicion)]) -> Crash {
+    let suspect = |&(work, suspicion)| Suspect {
+        origin: Origin {
+            request: Fingerprint { work, body: None },
+            key: format!("key{work}").parse().unwrap(),
+            suspicion,
+        },
+        outputs: 0,
+    };
+    Crash {
+        number,
+        deployment: "m".parse().unwrap(),
+        worker: "m.0".parse().unwrap(),
+        is_awaited: true,
+        suspects: suspects.iter().map(suspect).collect(),
     }
 }

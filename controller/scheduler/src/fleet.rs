@@ -12,9 +12,11 @@ use izar_common::health::{Machine, Report, WorkerReport, WorkerState};
 use izar_common::id::{Hash, NodeId, WorkerId};
 use izar_common::wire::agent::{Cards, EngineOptions, ModelDisk, Troubles};
 use izar_common::wire::external::Offers;
+use izar_common::wire::faults::{CRASH_MEMORY_MS, Crash, Faults};
 use izar_sizing::Footprint;
 use serde::Serialize;
 
+use crate::suspects::Suspects;
 use crate::takeovers::Takeovers;
 
 /// Agents that are remembered. Certificates already limit their number; this limits the memory that
@@ -31,6 +33,9 @@ pub struct Fleet {
     /// The memory that language models need, by revision, from this controller's copies of their files.
     #[serde(skip)]
     pub footprints: BTreeMap<Hash, Result<Arc<Footprint>, Unsized>>,
+    /// The requests that may have crashed workers. Copies of the fleet share them.
+    #[serde(skip)]
+    pub suspects: Arc<Suspects>,
 }
 
 /// Why a model's memory is unknown.
@@ -78,6 +83,15 @@ pub struct AgentView {
     /// Its workers that are far slower than their peers, each with the reason.
     #[serde(skip)]
     pub slow: BTreeMap<WorkerId, String>,
+    /// Its workers that fail requests which their peers finish, each with the reason.
+    #[serde(skip)]
+    pub failing: BTreeMap<WorkerId, String>,
+    /// Its workers that have failed its own probes, and wait for a restart.
+    #[serde(skip)]
+    pub broken: Vec<WorkerId>,
+    /// The number of its last reported crash.
+    #[serde(skip)]
+    pub last_crash: u64,
     /// Jobs of other controllers on each worker, according to the last two reports.
     #[serde(skip)]
     pub others: HashMap<WorkerId, [u32; 2]>,
@@ -97,6 +111,10 @@ impl AgentView {
         self.others
             .get(worker)
             .map_or(0, |[last, before]| *last.min(before))
+    }
+    /// Whether a worker gets only the jobs that no other can take.
+    pub fn is_sick(&self, worker: &WorkerId) -> bool {
+        self.slow.contains_key(worker) || self.failing.contains_key(worker)
     }
     /// Whether a second agent keeps connecting under its name.
     pub fn is_cloned(&self) -> bool {
@@ -181,6 +199,11 @@ impl Fleet {
         view.used_ms.clear();
         view.others.clear();
         view.fall_backs.clear();
+        view.broken.clear();
+        view.last_crash = 0;
+        if !self.suspects.on(agent).is_empty() {
+            Arc::make_mut(&mut self.suspects).report(agent, Vec::new());
+        }
         view.troubles = Troubles::default();
         true
     }
@@ -225,6 +248,41 @@ impl Fleet {
             };
             view.used_ms = report.workers.iter().map(used).collect();
             view.report = Some(report.into());
+        }
+    }
+
+    /// Stores an agent's faults. Later crashes, of which jobs have already told, stay.
+    pub fn faults(&mut self, agent: &NodeId, faults: Faults) {
+        if let Some(view) = self.agents.get_mut(agent) {
+            (view.broken, view.last_crash) = (faults.broken, faults.last);
+            let later = self
+                .suspects
+                .on(agent)
+                .iter()
+                .filter(|crash| crash.number > faults.last);
+            let reported = faults.crashes.into_iter().map(|crash| crash.0);
+            let crashes = reported.chain(later.cloned()).collect();
+            Arc::make_mut(&mut self.suspects).report(agent, crashes);
+        }
+    }
+
+    /// Stores a crash that a job tells of, unless it is known.
+    pub fn crashed(&mut self, agent: &NodeId, crash: Crash) {
+        let reported = self.agents.get(agent).map_or(0, |view| view.last_crash);
+        let mut known = self.suspects.on(agent).iter();
+        if crash.number > reported && known.all(|known| known.number != crash.number) {
+            Arc::make_mut(&mut self.suspects).add(agent, crash);
+        }
+    }
+
+    /// Forgets the crashes of agents that are not there to say when they expire.
+    pub fn forget_lost_crashes(&mut self, now_ms: u64) {
+        let is_lost = |agent: &&NodeId| {
+            let view = self.agents.get(*agent);
+            view.is_none_or(|view| now_ms > view.last_report_ms + CRASH_MEMORY_MS)
+        };
+        for agent in Vec::from_iter(self.suspects.agents().filter(is_lost).cloned()) {
+            Arc::make_mut(&mut self.suspects).report(&agent, Vec::new());
         }
     }
 

@@ -22,5 +22,7 @@ pub mod repairs;
 pub mod room;
 pub mod routing;
 pub mod scaling;
+pub mod sick;
 pub mod sizing;
+pub mod suspects;
 pub mod takeovers;

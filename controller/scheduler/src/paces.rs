@@ -3,8 +3,8 @@
 //! controller measures its own streams.
 //!
 //! Pure: times are arguments. A worker is compared with those of the same deployment that have the
-//! same numerics and about the same load; without such peers it is never slow. A slow worker gets
-//! jobs only if no other can take them. After a while it is measured again.
+//! same numerics and about the same load; without such peers it is never slow.
+//! `sick` decides what becomes of a slow one.
 //!
 //! Limitation: urgent jobs of other controllers are unknown here. A worker pauses its other jobs
 //! most of the time while it computes urgent ones (see the worker's batch). So a worker that has
@@ -17,9 +17,9 @@ use std::time::Duration;
 use izar_common::id::WorkerId;
 
 /// A worker is slow if its peers produce at least this many times as many tokens. Smaller
-/// differences can come from the load: several times as many jobs, a long prompt beside them, or
+/// differences can come from the load: twice as many jobs, a long prompt beside them, or
 /// another program on the server.
-const FACTOR: f64 = 20.0;
+const FACTOR: f64 = 6.0;
 
 /// Measurements older than this are ignored, in seconds.
 const WITHIN: u64 = 30;
@@ -49,9 +49,6 @@ const PEER_TOKENS: u64 = 20;
 /// Only workers are compared whose numbers of jobs differ by less than this factor.
 const LIKE_LOAD: f64 = 2.0;
 
-/// How long a slow worker gets no jobs: as long as a degraded GPU.
-const SLOW_MS: u64 = 15 * 60_000;
-
 /// How often a worker is compared at most. It has many streams, and each comparison looks at all
 /// peers.
 const COMPARE_MS: u64 = 1_000;
@@ -69,8 +66,6 @@ pub struct Paces {
 struct Pace {
     /// Totals for each second with any tokens: at most [`WITHIN`] of them, the newest last.
     seconds: VecDeque<Second>,
-    /// Until when the worker is slow, and why.
-    slow: Option<(u64, String)>,
     /// When it was last compared with its peers.
     compared_ms: Option<u64>,
 }
@@ -102,7 +97,7 @@ impl Paces {
     pub fn note(&mut self, worker: &WorkerId, tokens: u32, took: Duration, jobs: u32, now_ms: u64) {
         if self.workers.len() >= WORKERS && !self.workers.contains_key(worker) {
             self.workers
-                .retain(|_, pace| pace.recent(now_ms).next().is_some() || pace.is_slow(now_ms));
+                .retain(|_, pace| pace.recent(now_ms).next().is_some());
             if self.workers.len() >= WORKERS {
                 return;
             }
@@ -139,7 +134,7 @@ impl Paces {
         let lately = pace
             .compared_ms
             .is_some_and(|at| now_ms.saturating_sub(at) < COMPARE_MS);
-        if lately || pace.is_slow(now_ms) {
+        if lately {
             return None;
         }
         pace.compared_ms = Some(now_ms);
@@ -162,25 +157,9 @@ impl Paces {
             .workers
             .get_mut(worker)
             .expect("the worker exists, as checked above");
-        // When this time is over, it is measured again from scratch.
+        // When it returns, it is measured again from scratch.
         pace.seconds.clear();
-        pace.slow = Some((now_ms + SLOW_MS, reason.clone()));
         Some(reason)
-    }
-
-    /// Returns why a worker is slow, or `None` if it is not.
-    pub fn slow(&self, worker: &WorkerId, now_ms: u64) -> Option<&str> {
-        let (until_ms, reason) = self.workers.get(worker)?.slow.as_ref()?;
-        (now_ms < *until_ms).then_some(reason.as_str())
-    }
-
-    /// Returns all slow workers.
-    pub fn all_slow(&self, now_ms: u64) -> Vec<WorkerId> {
-        self.workers
-            .iter()
-            .filter(|(_, pace)| pace.is_slow(now_ms))
-            .map(|(id, _)| id.clone())
-            .collect()
     }
 }
 
@@ -190,12 +169,6 @@ fn alike(a: f64, b: f64) -> bool {
 }
 
 impl Pace {
-    fn is_slow(&self, now_ms: u64) -> bool {
-        self.slow
-            .as_ref()
-            .is_some_and(|(until_ms, _)| now_ms < *until_ms)
-    }
-
     fn recent(&self, now_ms: u64) -> impl Iterator<Item = &Second> {
         self.seconds
             .iter()
@@ -293,14 +266,14 @@ mod tests {
     }
 
     #[test]
-    fn a_twentieth_of_the_peers_is_slow_and_a_tenth_is_not() {
-        let slow = check(&[("m.0", 1_000, 4), ("m.1", 50, 4), ("m.2", 40, 4)]);
+    fn a_tenth_of_the_peers_is_slow_and_a_fifth_is_not() {
+        let slow = check(&[("m.0", 400, 4), ("m.1", 50, 4), ("m.2", 40, 4)]);
         assert_eq!(
             slow.as_deref(),
-            Some("it produces 1.0 tokens/s while its peers produce 25.0")
+            Some("it produces 2.5 tokens/s while its peers produce 25.0")
         );
         assert_eq!(
-            check(&[("m.0", 500, 4), ("m.1", 50, 4), ("m.2", 50, 4)]),
+            check(&[("m.0", 250, 4), ("m.1", 50, 4), ("m.2", 50, 4)]),
             None
         );
     }
@@ -403,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_worker_is_reported_once_and_measured_again_after_a_while() {
+    fn a_slow_worker_is_reported_once() {
         let mut paces = Paces::default();
         for (worker, ms) in [("m.0", 1_000), ("m.1", 10)] {
             give(&mut paces, worker, ms, 1, 0, 9);
@@ -417,15 +390,6 @@ mod tests {
         assert!(
             paces
                 .compare(&id("m.0"), [id("m.1")].iter(), now_ms + COMPARE_MS)
-                .is_none()
-        );
-        assert_eq!(paces.all_slow(now_ms + SLOW_MS - 1), [id("m.0")]);
-        assert!(paces.slow(&id("m.0"), now_ms + SLOW_MS - 1).is_some());
-        assert!(paces.slow(&id("m.0"), now_ms + SLOW_MS).is_none());
-        assert!(paces.slow(&id("m.1"), now_ms).is_none());
-        assert!(
-            paces
-                .compare(&id("m.0"), [id("m.1")].iter(), now_ms + SLOW_MS)
                 .is_none()
         );
     }

@@ -5,7 +5,6 @@
 //! together send a few jobs too many; these wait in the worker.
 
 use izar_common::health::WorkerReport;
-use izar_common::id::WorkerId;
 use izar_state::Config;
 
 use crate::fleet::{AgentView, Fleet};
@@ -23,17 +22,22 @@ fn look_ahead(max_batch: u32) -> u32 {
     (max_batch / 8).max(1)
 }
 
-/// Adds up the room of all workers that can take the job.
+/// Adds up the room of all workers that can take the job. Sick ones count only if there is no other.
 pub fn room(fleet: &Fleet, config: &Config, required: &Requirements<'_>) -> Room {
-    let mut room = Room::default();
+    let [mut healthy, mut sick] = [Room::default(); 2];
     for (_, view, worker) in routing::ready_workers(fleet, config, required) {
+        let room = if view.is_sick(&worker.worker) {
+            &mut sick
+        } else {
+            &mut healthy
+        };
         let streams = JOBS_PER_AGENT.saturating_sub(view.jobs());
         room.replicas += 1;
         room.free += free(view, worker);
         room.reserve += URGENT_PLACES.min(streams);
         room.urgent += URGENT_PLACES;
     }
-    room
+    if healthy.replicas > 0 { healthy } else { sick }
 }
 
 /// Jobs that a worker could start at once.
@@ -46,16 +50,11 @@ fn free(view: &AgentView, worker: &WorkerReport) -> u32 {
 }
 
 /// Whether another worker could continue a running job at once, with the same numerics, and is not
-/// slow itself.
-pub fn elsewhere(
-    fleet: &Fleet,
-    config: &Config,
-    required: &Requirements<'_>,
-    slow: impl Fn(&WorkerId) -> bool,
-) -> bool {
+/// sick itself.
+pub fn elsewhere(fleet: &Fleet, config: &Config, required: &Requirements<'_>) -> bool {
     routing::ready_workers(fleet, config, required).any(|(_, view, worker)| {
         let exact = required.numerics.is_none() || required.numerics == worker.numerics;
-        exact && !slow(&worker.worker) && free(view, worker) > 0
+        exact && !view.is_sick(&worker.worker) && free(view, worker) > 0
     })
 }
 
@@ -97,15 +96,15 @@ mod tests {
     fn a_job_leaves_a_slow_worker_only_for_one_with_room_and_the_same_numerics() {
         let (config, deployment) = (config("m 2", "m.0@a1 m.1@a2"), "m".parse().unwrap());
         let check = |second: &str, numerics: Option<u64>, expected: bool| {
-            let fleet = fleet(&format!("a1 m.0 ready 1 0 1\na2 m.1 {second}"), 1000);
+            let mut fleet = fleet(&format!("a1 m.0 ready 1 0 1\na2 m.1 {second}"), 1000);
+            let first = fleet.agents.values_mut().next().unwrap();
+            first.slow.insert("m.0".parse().unwrap(), String::new());
             let numerics = numerics.map(NumericsId);
             let required = Requirements {
                 numerics,
                 ..Requirements::any(&deployment, Hash([1; 32]), 1000)
             };
-            let found = elsewhere(&fleet, &config, &required, |worker| {
-                worker.as_str() == "m.0"
-            });
+            let found = elsewhere(&fleet, &config, &required);
             assert_eq!(found, expected, "{second} {numerics:?}");
         };
         check("ready 0 0 0", Some(1), true);

@@ -17,10 +17,12 @@ use izar_common::chat::Class;
 use izar_common::health::{WorkerReport, WorkerState};
 use izar_common::id::{DeploymentId, Hash, NodeId, NumericsId, WorkerId};
 use izar_common::prefix::{BLOCK, Name};
+use izar_common::wire::faults::{Fingerprint, Suspicion};
 use izar_state::{Config, Deployment};
 
 use crate::fleet::{AgentView, Fleet};
 use crate::prefixes::Prefixes;
+use crate::suspects;
 
 /// Jobs that a worker may have, in batches: one runs, the others wait. Jobs beyond that would wait
 /// longer than clients do, so the gateway refuses them at once (429), and the client can try
@@ -72,6 +74,10 @@ pub struct Requirements<'a> {
     /// Workers that have just failed this job. They are chosen only if there is no other with those
     /// numerics.
     pub avoid: &'a [WorkerId],
+    /// The job's request, which may be suspected of crashing workers.
+    pub request: Option<&'a Fingerprint>,
+    /// The worker of the request's first choice. The others join it, so that they cannot crash every replica.
+    pub beside: Option<&'a WorkerId>,
     pub class: Class,
     /// Tokens that are already known: the prompt, and the part of the answer that was delivered.
     pub tokens: u32,
@@ -91,6 +97,8 @@ impl<'a> Requirements<'a> {
             revision,
             numerics,
             avoid: &[],
+            request: None,
+            beside: None,
             class,
             tokens: 0,
             names: &[],
@@ -108,6 +116,7 @@ pub struct Place {
     /// The numerics of that worker.
     pub numerics: Option<NumericsId>,
     pub why: Decision,
+    pub suspicion: Suspicion,
 }
 
 /// Workers of a lower tier always come first: exact ones, and among them those that are likely
@@ -137,6 +146,16 @@ pub enum NoPlace {
         deployment: DeploymentId,
         replicas: u32,
     },
+    #[error(
+        "a worker of {deployment} crashed while it had this request, and no replica can be spared to retry it"
+    )]
+    Spared {
+        deployment: DeploymentId,
+        /// A crashed replica is expected back.
+        is_awaited: bool,
+    },
+    #[error("this request crashes workers")]
+    CrashesWorkers,
 }
 
 /// Counts the replicas that cannot take the job, by their state.
@@ -192,8 +211,12 @@ pub fn place(
     if !config.deployments.contains_key(required.deployment) {
         return Err(NoPlace::NoDeployment(required.deployment.clone()));
     }
+    let (suspicion, only) = confine(fleet, config, required)?;
     let (mut candidates, mut full) = (Vec::new(), 0);
     for (agent, view, worker) in ready_workers(fleet, config, required) {
+        if only.is_some_and(|only| *only != worker.worker) {
+            continue;
+        }
         match candidate(config, prefixes, agent, view, worker, required) {
             Some(candidate) => candidates.push((candidate, agent, worker.numerics)),
             None => full += 1,
@@ -234,6 +257,7 @@ pub fn place(
         agent,
         worker,
         numerics,
+        suspicion,
         why: Decision {
             tokens: required.tokens,
             chosen,
@@ -241,6 +265,27 @@ pub fn place(
             candidates: count,
         },
     })
+}
+
+/// What speaks against the job's request, and its worker if there is no choice.
+fn confine<'a>(
+    fleet: &'a Fleet,
+    config: &'a Config,
+    required: &'a Requirements<'a>,
+) -> Result<(Suspicion, Option<&'a WorkerId>), NoPlace> {
+    if let Some(request) = required.request {
+        let suspicion = fleet.suspects.judge(request)?;
+        if suspicion != Suspicion::None {
+            let worker = suspects::worker_for(fleet, config, required, request, suspicion)?;
+            return Ok((suspicion, Some(worker)));
+        }
+    }
+    let has_room = |id: &&WorkerId| {
+        ready_workers(fleet, config, required).any(|(_, view, worker)| {
+            worker.worker == **id && !is_full(view, worker, required.class)
+        })
+    };
+    Ok((Suspicion::None, required.beside.filter(has_room)))
 }
 
 /// Draws two of `count` workers, different ones if there are two.
@@ -329,6 +374,24 @@ fn silent(view: &AgentView, now_ms: u64) -> bool {
     gpus && now_ms.saturating_sub(view.last_report_ms) > SILENT_MS
 }
 
+/// The report contains our own jobs as well, but later, so the larger number is closer to the truth.
+fn jobs(view: &AgentView, worker: &WorkerReport) -> u32 {
+    let ours = view.in_flight.get(&worker.worker).copied().unwrap_or(0);
+    worker.load.jobs().max(ours)
+}
+
+fn is_full(view: &AgentView, worker: &WorkerReport, class: Class) -> bool {
+    let (batches, per_agent) = match class {
+        Class::Urgent => (
+            BATCHES_PER_WORKER + URGENT_BATCHES,
+            JOBS_PER_AGENT + URGENT_PER_AGENT,
+        ),
+        Class::Interactive | Class::Batch => (BATCHES_PER_WORKER, JOBS_PER_AGENT),
+    };
+    u64::from(jobs(view, worker)) >= batches * u64::from(worker.places())
+        || view.jobs() >= per_agent
+}
+
 /// Rates a worker for a job; `None` if it is full.
 fn candidate(
     config: &Config,
@@ -338,20 +401,10 @@ fn candidate(
     worker: &WorkerReport,
     required: &Requirements<'_>,
 ) -> Option<Candidate> {
-    let ours = view.in_flight.get(&worker.worker).copied().unwrap_or(0);
-    // The report contains our own jobs as well, but later, so the larger number is closer to the
-    // truth.
-    let (jobs, max_batch) = (worker.load.jobs().max(ours), worker.places());
-    let (batches, per_agent) = match required.class {
-        Class::Urgent => (
-            BATCHES_PER_WORKER + URGENT_BATCHES,
-            JOBS_PER_AGENT + URGENT_PER_AGENT,
-        ),
-        Class::Interactive | Class::Batch => (BATCHES_PER_WORKER, JOBS_PER_AGENT),
-    };
-    if u64::from(jobs) >= batches * u64::from(max_batch) || view.jobs() >= per_agent {
+    if is_full(view, worker, required.class) {
         return None;
     }
+    let (jobs, max_batch) = (jobs(view, worker), worker.places());
     let blocks = prefixes.held(agent, &worker.worker, required.names, required.now_ms);
     // The last token is always computed, because the next one is drawn from its result.
     let cached_tokens = ((blocks * BLOCK) as u32).min(required.tokens.saturating_sub(1));
@@ -371,12 +424,15 @@ fn candidate(
         cost: u64::from(required.tokens - cached_tokens) + load,
         inexact: required.numerics.is_some()
             && !NumericsId::continues(required.numerics, worker.numerics),
-        doubtful: late || leaving || required.avoid.contains(&worker.worker),
+        doubtful: late
+            || leaving
+            || view.is_sick(&worker.worker)
+            || required.avoid.contains(&worker.worker),
     })
 }
 
 /// Counts the states of the replicas when none can take the job.
-fn not_ready(fleet: &Fleet, config: &Config, required: &Requirements<'_>) -> NoPlace {
+pub(crate) fn not_ready(fleet: &Fleet, config: &Config, required: &Requirements<'_>) -> NoPlace {
     let mut states = States::default();
     let wanted = config
         .deployments

@@ -91,6 +91,7 @@ pub fn agent(frames: &mut Frames) {
         Up::Engines(_) => "engines",
         Up::Troubles(_) => "troubles",
         Up::ModelDisk(_) => "model-disk",
+        Up::Faults(_) => "faults",
     };
     let machine = Machine {
         certificate_expires: 1_800_000_000,
@@ -589,6 +590,7 @@ fn job_event(event: &JobEvent) -> &'static str {
         JobEvent::Failed { .. } => "failed",
         JobEvent::Refused { .. } => "refused",
         JobEvent::Drafted(_) => "drafted",
+        JobEvent::Lost(_) => "lost",
         JobEvent::Tuned(Reply::Missing) => "missing",
         JobEvent::Tuned(Reply::Stored { .. }) => "stored",
         JobEvent::Tuned(Reply::Part { .. }) => "part",

@@ -209,7 +209,7 @@ fn ask(
                     ended += 1;
                 }
                 JobEvent::Drafted(_) => {}
-                JobEvent::Embeddings { .. } | JobEvent::Tuned(_) => {
+                JobEvent::Embeddings { .. } | JobEvent::Tuned(_) | JobEvent::Lost(_) => {
                     anyhow::bail!("a job for text got something else")
                 }
                 JobEvent::Done { .. } => ended += 1,

@@ -1,7 +1,7 @@
 //! Tests a worker's jobs with random sequences of events: tokens, repeated and missing ones,
 //! duplicate ends, cancellations and crashes. A simple model knows what a reader may see.
 
-use izar_common::chat::{Finish, Usage};
+use izar_common::chat::{Finish, Logprobs, Token, Usage};
 use proptest::prelude::*;
 
 use super::*;

@@ -135,6 +135,16 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "worker {{ $labels.worker }} is far slower than its peers and gets few requests"
+      - alert: IzarWorkerFailsRequests
+        expr: max by (cluster, site, worker) (izar_worker_failing) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "worker {{ $labels.worker }} fails requests that its peers finish, and is taken out"
+      - alert: IzarRequestCrashesWorkers
+        expr: max by (cluster, site, key, deployment) (izar_request_crashes_workers) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "a request of key {{ $labels.key }} crashes workers of {{ $labels.deployment }}, and is refused"
       - alert: IzarCertificateExpires
         expr: izar_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}

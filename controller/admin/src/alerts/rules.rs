@@ -264,6 +264,18 @@ fn slow_worker(facts: &Facts<'_>, _: f64, found: &mut Findings) {
     }
 }
 
+fn erring_worker(facts: &Facts<'_>, _: f64, found: &mut Findings) {
+    for (worker, reason) in facts.connected().flat_map(|(_, view)| &view.failing) {
+        found.add(worker, reason);
+    }
+}
+
+fn crashing_request(facts: &Facts<'_>, _: f64, found: &mut Findings) {
+    for (key, deployment) in facts.snapshot.fleet.suspects.refused() {
+        found.add(key, deployment.as_str());
+    }
+}
+
 fn old_backup(facts: &Facts<'_>, limit_s: f64, found: &mut Findings) {
     let age_ms = facts
         .now_ms

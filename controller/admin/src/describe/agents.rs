@@ -31,13 +31,13 @@ pub fn agent(id: &NodeId, view: &AgentView, config: &Config) -> AgentDetail {
         workers: view
             .workers()
             .iter()
-            .map(|worker| with_slowness(view, worker))
+            .map(|worker| with_sickness(view, worker))
             .collect(),
     }
 }
 
-/// An agent's report about a worker. Adds a note if this controller considers the worker slow.
-fn with_slowness(view: &AgentView, worker: &WorkerReport) -> WorkerReport {
+/// An agent's report about a worker. Adds a note if this controller has taken the worker out.
+fn with_sickness(view: &AgentView, worker: &WorkerReport) -> WorkerReport {
     let mut worker = worker.clone();
     if let Some(reason) = view
         .slow
@@ -45,6 +45,9 @@ fn with_slowness(view: &AgentView, worker: &WorkerReport) -> WorkerReport {
         .filter(|_| worker.detail.is_empty())
     {
         worker.detail = format!("slow: {reason}");
+    }
+    if let Some(reason) = view.failing.get(&worker.worker) {
+        worker.detail = format!("taken out: {reason}");
     }
     worker
 }

@@ -144,6 +144,7 @@ fn run() -> Vec<Error> {
             reason: "the worker stopped".into(),
         },
         Error::Stopping,
+        Error::CrashesWorkers,
     ]
 }
 

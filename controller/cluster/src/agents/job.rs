@@ -2,16 +2,17 @@
 //!
 //! No task runs behind it: the caller reads the agent's QUIC stream directly.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use izar_admin_types::trace::Decision;
 use izar_common::chat::JobEvent;
-use izar_common::id::{NodeId, NumericsId, WorkerId};
+use izar_common::id::{KeyId, NodeId, NumericsId, WorkerId};
 use izar_common::image::Image;
 use izar_common::quic::{self, Receiver, Sender};
 use izar_common::wire;
 use izar_common::wire::agent::Submit;
+use izar_common::wire::faults::{Fingerprint, Loss, Origin, Suspicion};
 use izar_common::wire::pixels::{self, Lacking};
 
 use super::roster::Roster;
@@ -33,6 +34,35 @@ pub struct JobStream {
     /// Counts the job as running until it ends.
     counted: Option<Counted>,
     pace: Option<Pace>,
+    /// Its agent tells a lost worker from one that lives and has failed the job.
+    pub is_watched: bool,
+}
+
+/// The request behind a job, by which it is remembered if its worker crashes.
+#[derive(Debug)]
+pub struct Watch {
+    pub(super) request: Fingerprint,
+    key: KeyId,
+    /// The worker of its first choice.
+    pub(super) first: OnceLock<WorkerId>,
+}
+
+impl Watch {
+    pub fn new(request: Fingerprint, key: KeyId) -> Self {
+        Self {
+            request,
+            key,
+            first: OnceLock::new(),
+        }
+    }
+
+    pub(super) fn origin(&self, suspicion: Suspicion) -> Origin {
+        Origin {
+            request: self.request,
+            key: self.key.clone(),
+            suspicion,
+        }
+    }
 }
 
 /// Where a job has run.
@@ -43,7 +73,7 @@ pub struct Seat {
     pub(super) numerics: Option<NumericsId>,
 }
 
-/// The job's agent failed or cannot be reached, and why. The job may be placed again.
+/// The job's agent or worker is gone or cannot be reached, and why. The job may be placed again.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AgentLost(pub String);
 
@@ -67,6 +97,8 @@ pub(super) struct Counted {
     pub sent: Instant,
     /// Whether the job stays where it is even if its worker is slow.
     pub stays: bool,
+    /// The tokens of its inputs, if an encoder reads them. They tell its pace.
+    pub encoded: Option<u32>,
 }
 
 impl Drop for Counted {
@@ -122,6 +154,7 @@ impl JobStream {
             instead,
             counted: Some(counted),
             pace: None,
+            is_watched: false,
         }
     }
 
@@ -134,12 +167,17 @@ impl JobStream {
     }
 
     /// Sends the job, and the images that the agent lacks.
-    pub(super) async fn submit(&mut self, submit: &Submit) {
+    pub(super) async fn submit(&mut self, submit: &Submit, origin: Option<Origin>) {
         let Some((tx, rx)) = &mut self.streams else {
             return;
         };
+        tx.put(submit);
+        if let Some(origin) = &origin {
+            tx.put(origin);
+            self.is_watched = true;
+        }
         // If a write fails, reading fails too, and returns the reason.
-        if tx.send(submit).await.is_err() {
+        if tx.flush().await.is_err() {
             return;
         }
         match send_pixels(submit.job.task.images(), tx, rx).await {
@@ -163,7 +201,6 @@ impl JobStream {
         };
         match rx.next::<JobEvent>().await {
             Ok(Some(event)) if !event.is_last() => {
-                // Embeddings say nothing about the pace: a vector takes as long as its input.
                 if let JobEvent::Tokens { tokens, .. } = &event
                     && let Some(reason) = self.paced(tokens.len() as u32)
                 {
@@ -179,8 +216,7 @@ impl JobStream {
                 // The job ended by itself. Its sending side was finished with the submission, so
                 // nothing is left to cancel.
                 self.streams = None;
-                self.counted = None;
-                Ok(last)
+                self.end(last)
             }
             Ok(None) => {
                 self.cancel();
@@ -194,6 +230,29 @@ impl JobStream {
                 Err(AgentLost(format!("lost agent {}: {error}", self.agent)))
             }
         }
+    }
+
+    fn end(&mut self, last: JobEvent) -> Result<JobEvent, AgentLost> {
+        let counted = self.counted.take().expect("a job with streams is counted");
+        match last {
+            JobEvent::Lost(loss) => {
+                let Loss { reason, crash } = loss.0;
+                if let Some(crash) = crash {
+                    counted.roster.crashed(&self.agent, crash.0);
+                }
+                return Err(AgentLost(reason));
+            }
+            // Otherwise short answers would never be measured.
+            JobEvent::Done { .. } => {
+                let rest = self.pace.take().map(|pace| (pace.tokens, pace.since));
+                let whole = counted.encoded.map(|tokens| (tokens, self.sent));
+                if let Some((tokens @ 1.., since)) = rest.or(whole) {
+                    counted.roster.pace(&counted, tokens, since.elapsed());
+                }
+            }
+            _ => {}
+        }
+        Ok(last)
     }
 
     /// Counts tokens; returns the reason if the job should move to another worker.

@@ -1,5 +1,7 @@
 //! The connected agents, and the jobs that are sent to them. Knows nothing about Raft.
 
+mod faults;
+
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -9,6 +11,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use izar_common::chat::Job;
 use izar_common::clock::wall_ms;
+use izar_common::engines::EngineKind;
 use izar_common::health::gpu::Health;
 use izar_common::health::{Report, WorkerReport};
 use izar_common::id::{DeploymentId, Hash, NodeId, TurnId, WorkerId};
@@ -16,6 +19,7 @@ use izar_common::manifest::Kind;
 use izar_common::prefix::{BLOCK, Name, Namer, Sketch};
 use izar_common::quic::{self, Connection};
 use izar_common::wire::agent::{FellBack, Recall, Recalled, Resume, Resumed, Submit};
+use izar_common::wire::faults::{Fingerprint, Origin, Suspicion};
 use izar_common::wire::handshake::Open;
 use izar_common::wire::level;
 use izar_scheduler::fleet::{AgentView, Fleet};
@@ -24,10 +28,11 @@ use izar_scheduler::prefixes::Prefixes;
 use izar_scheduler::queue::Room;
 use izar_scheduler::room;
 use izar_scheduler::routing::{self, NoPlace, PREFIX_BLOCKS, Place, Requirements};
-use izar_state::{Config, Deployment, Placement};
+use izar_scheduler::sick::Triage;
+use izar_state::{Config, Deployment};
 use tokio::sync::{Notify, watch};
 
-use super::job::{Counted, JobStream, Seat};
+use super::job::{Counted, JobStream, Seat, Watch};
 
 /// How long agents may take to say whether they have an answer. The client is waiting, and the
 /// answer can be computed again.
@@ -52,6 +57,9 @@ struct Soft {
     fleet: Fleet,
     prefixes: Prefixes,
     paces: Paces,
+    triage: Triage,
+    /// What agents have not been told yet. There is at most one for each suspect.
+    acquittals: Vec<(NodeId, Fingerprint)>,
     sessions: HashMap<NodeId, Connection>,
     /// What the clock showed at the last look.
     clock_ms: u64,
@@ -64,6 +72,7 @@ impl Soft {
         if now_ms < self.clock_ms {
             self.fleet.rewind(now_ms);
             self.paces = Paces::default();
+            self.triage = Triage::default();
         }
         self.clock_ms = now_ms;
         now_ms
@@ -78,6 +87,8 @@ impl Roster {
             fleet,
             prefixes,
             paces: Paces::default(),
+            triage: Triage::default(),
+            acquittals: Vec::new(),
             sessions: HashMap::new(),
         };
         Self {
@@ -101,62 +112,8 @@ impl Roster {
     /// Returns a copy of what is known now.
     pub fn fleet(&self) -> Fleet {
         let mut soft = self.soft();
-        let now_ms = soft.now_ms();
-        let mut fleet = soft.fleet.clone();
-        for view in fleet.agents.values_mut() {
-            let why = |worker: &WorkerReport| {
-                Some((
-                    worker.worker.clone(),
-                    soft.paces.slow(&worker.worker, now_ms)?,
-                ))
-            };
-            view.slow = view
-                .workers()
-                .iter()
-                .filter_map(why)
-                .map(|(id, why)| (id, why.to_owned()))
-                .collect();
-        }
-        fleet
-    }
-
-    /// Records how fast a worker produces the tokens of one job. Returns a reason to move the job
-    /// if the worker is far slower than its peers and another one could continue the job at once.
-    pub(super) fn pace(&self, job: &Counted, tokens: u32, took: Duration) -> Option<String> {
-        let Counted {
-            agent,
-            worker,
-            numerics,
-            ..
-        } = job;
-        let config = self.config.borrow().clone();
-        let place = config.plan.workers.get(worker)?;
-        let peer = |(id, other): &(&WorkerId, &Placement)| {
-            *id != worker
-                && (&other.deployment, other.revision) == (&place.deployment, place.revision)
-                && other.engine.is_like(&place.engine)
-        };
-        let peers = config.plan.workers.iter().filter(peer).map(|(id, _)| id);
-        let now_ms = wall_ms();
-        let mut guard = self.soft();
-        let soft = &mut *guard;
-        let view = soft.fleet.agents.get(agent)?;
-        let jobs = view.in_flight.get(worker).copied().unwrap_or(0) + view.others(worker);
-        soft.paces.note(worker, tokens, took, jobs, now_ms);
-        if let Some(reason) = soft.paces.compare(worker, peers, now_ms) {
-            log::warn!(agent:%, worker:%, reason; "a worker is far slower than its peers and gets no more jobs for a while");
-        }
-        let reason = soft
-            .paces
-            .slow(worker, now_ms)
-            .filter(|_| !job.stays)?
-            .to_owned();
-        let required = Requirements {
-            numerics: *numerics,
-            ..Requirements::any(&place.deployment, place.revision, now_ms)
-        };
-        let slow = |other: &WorkerId| soft.paces.slow(other, now_ms).is_some();
-        room::elsewhere(&soft.fleet, &config, &required, slow).then_some(reason)
+        soft.now_ms();
+        soft.fleet.clone()
     }
 
     /// Counts a new connection. Returns whether it must be refused, because it comes from a clone of an agent
@@ -338,16 +295,20 @@ impl Roster {
         self: &Arc<Self>,
         job: &Job,
         avoid: &[WorkerId],
-    ) -> Result<(Counted, Connection), NoPlace> {
+        watch: Option<&Watch>,
+    ) -> Result<(Counted, Connection, Suspicion), NoPlace> {
         let config = self.config.borrow().clone();
         let names = names(job, &config);
         let (now_ms, mut soft) = (wall_ms(), self.soft());
-        let avoid = [avoid, &soft.paces.all_slow(now_ms)].concat();
         let required = Requirements {
             deployment: &job.deployment,
             revision: job.revision,
             numerics: job.numerics,
-            avoid: &avoid,
+            avoid,
+            request: watch.map(|watch| &watch.request),
+            beside: watch
+                .and_then(|watch| watch.first.get())
+                .filter(|_| job.attempt == 0 && avoid.is_empty()),
             class: job.class,
             tokens: u32::try_from(job.prompt.len() + job.delivered.len()).unwrap_or(u32::MAX),
             names: &names,
@@ -367,7 +328,11 @@ impl Roster {
             worker,
             numerics,
             why,
+            suspicion,
         } = place;
+        if let Some(watch) = watch {
+            watch.first.get_or_init(|| worker.clone());
+        }
         // An external engine cannot continue a grammar.
         let is_pinned = job.sampling.grammar.is_some()
             && config
@@ -377,7 +342,10 @@ impl Roster {
                 .is_some_and(|place| place.engine.external.is_some());
         // A job that was moved once, or that had to take a slow worker, stays. It would otherwise
         // move in circles.
-        let stays = job.attempt > 0 || is_pinned || soft.paces.slow(&worker, now_ms).is_some();
+        let stays = job.attempt > 0 || is_pinned || soft.fleet.agents[&agent].is_sick(&worker);
+        let model = config.models.get(&job.revision);
+        let is_encoded = !job.task.is_answer()
+            && model.is_some_and(|model| model.manifest.engine() == EngineKind::Encoder);
         let (roster, why, sent) = (self.clone(), Some(why), Instant::now());
         Ok((
             Counted {
@@ -388,8 +356,10 @@ impl Roster {
                 why,
                 sent,
                 stays,
+                encoded: is_encoded.then_some(required.tokens),
             },
             connection,
+            suspicion,
         ))
     }
 
@@ -457,7 +427,12 @@ impl Roster {
             tokio::time::timeout(ATTACH_LIMIT, asking).await.ok()??;
         self.soft().fleet.begin(&agent, &worker);
         // Another controller placed it there, perhaps because no other worker could take it.
-        let stays = self.soft().paces.slow(&worker, wall_ms()).is_some();
+        let stays = self
+            .soft()
+            .fleet
+            .agents
+            .get(&agent)
+            .is_some_and(|view| view.is_sick(&worker));
         let (roster, why, sent) = (self.clone(), None, Instant::now());
         Some(JobStream::running(
             Counted {
@@ -468,6 +443,7 @@ impl Roster {
                 why,
                 sent,
                 stays,
+                encoded: None,
             },
             tx,
             rx,
@@ -481,13 +457,24 @@ impl Roster {
         self: &Arc<Self>,
         job: Job,
         avoid: &[WorkerId],
+        watch: Option<&Watch>,
     ) -> Result<JobStream, NoPlace> {
-        let (counted, connection) = self.place(&job, avoid)?;
-        Ok(send(counted, &connection, job).await)
+        let (counted, connection, suspicion) = self.place(&job, avoid, watch)?;
+        let origin = watch.map(|watch| watch.origin(suspicion));
+        Ok(send(counted, &connection, job, origin).await)
     }
 
     /// Sends a job to a particular worker.
-    pub async fn submit_to(self: &Arc<Self>, seat: &Seat, job: Job) -> JobStream {
+    pub async fn submit_to(
+        self: &Arc<Self>,
+        seat: &Seat,
+        job: Job,
+        watch: Option<&Watch>,
+    ) -> JobStream {
+        let origin = watch.map(|watch| {
+            let judged = self.soft().fleet.suspects.judge(&watch.request);
+            watch.origin(judged.unwrap_or(Suspicion::LastChance))
+        });
         let Seat {
             agent,
             worker,
@@ -504,15 +491,21 @@ impl Roster {
             why: None,
             sent,
             stays: true,
+            encoded: None,
         };
         match connection {
-            Some(connection) => send(counted, &connection, job).await,
+            Some(connection) => send(counted, &connection, job, origin).await,
             None => JobStream::unreached(counted, format!("agent {} is not connected", seat.agent)),
         }
     }
 }
 
-async fn send(counted: Counted, connection: &Connection, job: Job) -> JobStream {
+async fn send(
+    counted: Counted,
+    connection: &Connection,
+    job: Job,
+    origin: Option<Origin>,
+) -> JobStream {
     let tokens = job.prompt.len() + job.delivered.len();
     if tokens > JOB_TOKENS {
         let reason = format!("the job has {tokens} tokens, the limit is {JOB_TOKENS}");
@@ -522,7 +515,13 @@ async fn send(counted: Counted, connection: &Connection, job: Job) -> JobStream 
         let reason = format!("agent {} is too old for images; restart it", counted.agent);
         return JobStream::unreached(counted, reason);
     }
-    let (tx, rx) = match connection.open_bi(Open::Job).await {
+    let origin = origin.filter(|_| connection.level() >= level::FOURTH);
+    let open = if origin.is_some() {
+        Open::WatchedJob
+    } else {
+        Open::Job
+    };
+    let (tx, rx) = match connection.open_bi(open).await {
         Ok(streams) => streams,
         Err(error) => {
             let reason = format!("cannot reach agent {}: {error}", counted.agent);
@@ -534,7 +533,7 @@ async fn send(counted: Counted, connection: &Connection, job: Job) -> JobStream 
         job,
     };
     let mut stream = JobStream::running(counted, tx, rx);
-    stream.submit(&submit).await;
+    stream.submit(&submit, origin).await;
     stream
 }
 

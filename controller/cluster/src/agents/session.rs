@@ -160,6 +160,7 @@ async fn read_reports(
             Up::Used(used) => inner.roster.update(agent, connection, |view| {
                 view.note_use(&used.workers, wall_ms())
             }),
+            Up::Faults(faults) => inner.roster.faults(agent, connection, faults.0),
             Up::FellBack(message) => inner.roster.fell_back(agent, connection, message.0),
             Up::Sketch { worker, sketch } => {
                 inner.roster.sketch(agent, connection, &worker, sketch)

@@ -184,7 +184,7 @@ impl Pair {
 #[tokio::test]
 async fn events_come_back_and_a_job_is_counted_until_its_last() {
     let pair = pair().await;
-    let mut stream = pair.roster.submit(job(), &[]).await.unwrap();
+    let mut stream = pair.roster.submit(job(), &[], None).await.unwrap();
     let (submit, mut tx, _rx) = pair.accept_job().await;
     assert_eq!((submit.worker.as_str(), &submit.job), ("m.0", &job()));
     assert_eq!(pair.in_flight(), 1);
@@ -213,7 +213,7 @@ async fn events_come_back_and_a_job_is_counted_until_its_last() {
 async fn a_stream_that_ends_early_or_is_lost_is_a_failure_that_may_be_retried() {
     for how in ["finish", "reset", "close"] {
         let pair = pair().await;
-        let mut stream = pair.roster.submit(job(), &[]).await.unwrap();
+        let mut stream = pair.roster.submit(job(), &[], None).await.unwrap();
         let (_, mut tx, _rx) = pair.accept_job().await;
         tx.send(&tokens(0)).await.unwrap();
         assert_eq!(within("an event", stream.next()).await, Ok(tokens(0)));
@@ -243,7 +243,7 @@ async fn a_stream_that_ends_early_or_is_lost_is_a_failure_that_may_be_retried() 
 #[tokio::test]
 async fn a_dropped_stream_is_seen_by_the_agent() {
     let pair = pair().await;
-    let stream = pair.roster.submit(job(), &[]).await.unwrap();
+    let stream = pair.roster.submit(job(), &[], None).await.unwrap();
     let (_, mut tx, _rx) = pair.accept_job().await;
     drop(stream);
     within("the cancellation", quic::stopped(&mut tx)).await;
@@ -257,7 +257,7 @@ async fn a_job_that_cannot_be_sent_fails_as_its_first_event() {
         prompt: vec![0; JOB_TOKENS + 1],
         ..job()
     };
-    let mut stream = pair.roster.submit(long, &[]).await.unwrap();
+    let mut stream = pair.roster.submit(long, &[], None).await.unwrap();
     assert!(matches!(
         stream.next().await,
         Ok(JobEvent::Failed {
@@ -266,7 +266,7 @@ async fn a_job_that_cannot_be_sent_fails_as_its_first_event() {
         })
     ));
     pair.controller_side.close("test");
-    let mut stream = pair.roster.submit(job(), &[]).await.unwrap();
+    let mut stream = pair.roster.submit(job(), &[], None).await.unwrap();
     assert!(matches!(stream.next().await, Err(AgentLost(_))));
     assert_eq!(pair.in_flight(), 0);
 }
@@ -282,20 +282,20 @@ async fn an_agent_without_a_session_gets_no_jobs_and_a_newer_session_replaces_th
         "the older one no longer counts"
     );
     pair.roster.report(&a1(), &pair.controller_side, report());
-    let error = pair.roster.submit(job(), &[]).await.err().unwrap();
+    let error = pair.roster.submit(job(), &[], None).await.err().unwrap();
     assert!(
         matches!(error, NoPlace::NoReplicaReady { .. }),
         "a report of the older session is ignored"
     );
     pair.roster.report(&a1(), &newer, report());
-    assert!(pair.roster.submit(job(), &[]).await.is_ok());
+    assert!(pair.roster.submit(job(), &[], None).await.is_ok());
     assert!(pair.roster.leave(&a1(), &newer));
     let view = pair.roster.fleet().agents.remove(&a1()).unwrap();
     assert!(
         !view.connected && view.workers()[0].state == WorkerState::Ready,
         "its last report is kept"
     );
-    assert!(pair.roster.submit(job(), &[]).await.is_err());
+    assert!(pair.roster.submit(job(), &[], None).await.is_err());
     drop(newer_agent);
 }
 
@@ -307,9 +307,9 @@ async fn a_job_comes_with_the_reasons_for_its_place_and_cached_prefixes_count() 
         prompt: prompt.clone(),
         ..job()
     };
-    let first = pair.roster.submit(ask.clone(), &[]).await.unwrap();
+    let first = pair.roster.submit(ask.clone(), &[], None).await.unwrap();
     assert_eq!(first.why.as_ref().unwrap().chosen.cached_tokens, 0);
-    let second = pair.roster.submit(ask.clone(), &[]).await.unwrap();
+    let second = pair.roster.submit(ask.clone(), &[], None).await.unwrap();
     assert_eq!(
         second.why.as_ref().unwrap().chosen.cached_tokens,
         32,
@@ -332,7 +332,7 @@ async fn a_job_comes_with_the_reasons_for_its_place_and_cached_prefixes_count() 
         &"m.0".parse().unwrap(),
         Sketch::of(names[..1].iter()),
     );
-    let third = pair.roster.submit(ask, &[]).await.unwrap();
+    let third = pair.roster.submit(ask, &[], None).await.unwrap();
     assert_eq!(
         third.why.as_ref().unwrap().chosen.cached_tokens,
         16,
@@ -375,12 +375,12 @@ async fn a_job_moves_away_from_a_worker_that_is_far_slower_than_its_peers() {
     };
     let mut slow = pair
         .roster
-        .submit(long(), &["m.1".parse().unwrap()])
+        .submit(long(), &["m.1".parse().unwrap()], None)
         .await
         .unwrap();
     let mut fast = pair
         .roster
-        .submit(long(), &["m.0".parse().unwrap()])
+        .submit(long(), &["m.0".parse().unwrap()], None)
         .await
         .unwrap();
     assert_eq!((slow.worker.as_str(), fast.worker.as_str()), ("m.0", "m.1"));
@@ -431,7 +431,7 @@ async fn a_job_moves_away_from_a_worker_that_is_far_slower_than_its_peers() {
     assert!(pair.roster.leave(&a2, &second_controller));
     let giving = give(pair.agent_side.clone(), Duration::from_millis(300));
     pair.roster.report(&a1(), &pair.controller_side, report());
-    let mut content = pair.roster.submit(long(), &[]).await.unwrap();
+    let mut content = pair.roster.submit(long(), &[], None).await.unwrap();
     assert_eq!(content.worker.as_str(), "m.0");
     assert!(pair.roster.join(&a2, &second_controller));
     pair.roster.report(&a2, &second_controller, other.clone());
@@ -447,7 +447,7 @@ async fn a_job_moves_away_from_a_worker_that_is_far_slower_than_its_peers() {
     pair.roster.report(&a1(), &pair.controller_side, report());
     pair.roster.report(&a2, &second_controller, other);
     for _ in 0..20 {
-        let next = pair.roster.submit(job(), &[]).await.unwrap();
+        let next = pair.roster.submit(job(), &[], None).await.unwrap();
         assert_eq!(
             next.worker.as_str(),
             "m.1",

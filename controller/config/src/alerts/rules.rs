@@ -44,6 +44,8 @@ pub const DEFAULTS: &[(&str, u64, Threshold)] = &[
     ("IzarWorkersFail", 300, Threshold::None),
     ("IzarReplicasMissing", 900, Threshold::None),
     ("IzarWorkerSlow", 300, Threshold::None),
+    ("IzarWorkerFailsRequests", 0, Threshold::None),
+    ("IzarRequestCrashesWorkers", 0, Threshold::None),
     ("IzarGpuQuarantined", 0, Threshold::None),
     ("IzarGpuCordoned", 900, Threshold::None),
     ("IzarGpuDegraded", 3600, Threshold::None),

@@ -1,7 +1,9 @@
 //! What `admit` hands to `answer`: who asks which model, and one part for each concern of a turn.
 
 use std::collections::BTreeSet;
+use std::sync::OnceLock;
 
+use izar_cluster::agents::Watch;
 use izar_common::chat::{Sampling, Task, Token};
 use izar_common::id::{DeploymentId, Hash, ItemId, KeyId};
 use izar_state::filter::{Category, Verdict};
@@ -68,6 +70,8 @@ pub struct Held {
     /// One of the controller's open requests. Held until the end is recorded, so that closings that
     /// wait for a quorum are limited as well.
     pub(crate) place: Option<OwnedSemaphorePermit>,
+    /// What identifies it if a worker crashes, once it has needed one.
+    pub(crate) watch: OnceLock<Watch>,
     /// Memory for its tokens and everything that belongs to them.
     pub memory: Charge,
 }
@@ -258,6 +262,7 @@ impl Held {
             pass: None,
             wait: None,
             place: None,
+            watch: OnceLock::new(),
             memory,
         }
     }

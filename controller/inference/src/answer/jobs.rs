@@ -3,14 +3,30 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::Poll;
+use std::time::Duration;
 
 use futures_util::future::{FutureExt, MaybeDone};
-use izar_cluster::agents::{JobStream, NoPlace};
+use izar_cluster::agents::{JobStream, NoPlace, Seat, Watch};
 use izar_common::chat::Job;
+use izar_common::id::WorkerId;
+use izar_common::tune::Content;
+use izar_common::wire::faults::Fingerprint;
+use tokio::time::Instant;
 
 use crate::Inference;
+use crate::adapters::Visit;
 use crate::admit::Admitted;
 use crate::error::Error;
+
+/// Pause before a failed job is sent to another worker. The second value applies from the second
+/// failure in a row: it may take a moment to notice that an agent is dead.
+pub const RETRY_PAUSE: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(250)];
+
+/// How often a job that has no replica to run on looks for one.
+const LOOK_AGAIN: Duration = Duration::from_millis(50);
+
+/// How long a request without output waits for a replica, if the client's retry would get a fall-back.
+const WAIT_WITH_FALLBACK: Duration = Duration::from_secs(10);
 
 pub fn job(inference: &Inference, request: &Admitted, choice: u32, attempt: u32) -> Job {
     Job {
@@ -32,6 +48,39 @@ pub fn job(inference: &Inference, request: &Admitted, choice: u32, attempt: u32)
         class: request.ctx.urgency.class,
         capsule: request.work.capsule.clone(),
     }
+}
+
+/// Sends a choice to a worker, which computes it from the start.
+pub fn start<'a>(
+    inference: &'a Inference,
+    request: &'a Admitted,
+    choice: u32,
+) -> impl Future<Output = Result<JobStream, NoPlace>> + 'a {
+    let job = job(inference, request, choice, 0);
+    inference.agents.submit(job, watch(inference, request))
+}
+
+/// What identifies a request if a worker crashes.
+pub fn watch<'a>(inference: &Inference, request: &'a Admitted) -> &'a Watch {
+    let Admitted {
+        caller,
+        served,
+        work,
+        record,
+        ..
+    } = request;
+    request.held.watch.get_or_init(|| {
+        // Other work may be one of many pieces of its body.
+        let is_routed = served.routed.is_some() && work.task.is_answer();
+        let fingerprint = Fingerprint::new(
+            &inference.pepper,
+            &caller.project.id,
+            &served.deployment,
+            (&work.task, &work.prompt, &work.sampling),
+            is_routed.then_some(record.asked.digest),
+        );
+        Watch::new(fingerprint, caller.key.id.clone())
+    })
 }
 
 /// Polls each job once and returns the first refusal. Whether a worker has room is known without
@@ -73,9 +122,71 @@ async fn resume(
         Some(stream) => Ok(stream),
         // An external engine would not repeat the part that the client has.
         None if has_begun && request.served.engine.external.is_some() => Err(Error::UnknownStream),
-        None => Ok(inference
+        None => Ok(start(inference, request, choice).await?),
+    }
+}
+
+/// Sends a worker the adapter that it lacks, and then the job again.
+pub async fn supply(
+    inference: &Inference,
+    request: &Admitted,
+    seat: Seat,
+    job: Job,
+) -> Result<Box<JobStream>, Error> {
+    let adapter = request
+        .served
+        .adapter
+        .as_ref()
+        .ok_or_else(crate::adapters::unexpected)?;
+    let mut visit = Visit::new(&inference.adapters, &request.served, Some(seat.clone()));
+    match visit.supply(adapter.id, Content::Adapter, adapter).await {
+        Ok(()) => {
+            let watch = Some(watch(inference, request));
+            Ok(Box::new(
+                inference.agents.submit_to(&seat, job, watch).await,
+            ))
+        }
+        Err(Error::Interrupted { .. }) => {
+            place_again(inference, request, job, vec![seat.worker], RETRY_PAUSE[1]).await
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Places a job as soon as a replica has room for it. If the deployment has only one replica, that
+/// means waiting for its restart.
+pub async fn place_again(
+    inference: &Inference,
+    request: &Admitted,
+    job: Job,
+    failed: Vec<WorkerId>,
+    pause: Duration,
+) -> Result<Box<JobStream>, Error> {
+    tokio::time::sleep(pause).await;
+    let began = Instant::now();
+    let may_fall_back = request.served.has_fallback() && job.delivered.is_empty();
+    let limit = inference.limits.replica_wait();
+    let limit = if may_fall_back {
+        limit.min(WAIT_WITH_FALLBACK)
+    } else {
+        limit
+    };
+    let watch = Some(watch(inference, request));
+    loop {
+        match inference
             .agents
-            .submit(job(inference, request, choice, 0))
-            .await?),
+            .submit_avoiding(job.clone(), &failed, watch)
+            .await
+        {
+            // A replica could take it, so it must not fail because the model takes long to load.
+            Err(NoPlace::Spared {
+                is_awaited: true, ..
+            }) if !may_fall_back => {}
+            Err(
+                NoPlace::NoReplicaReady { .. } | NoPlace::AllFull { .. } | NoPlace::Spared { .. },
+            ) if began.elapsed() < limit => {}
+            placed => return Ok(Box::new(placed?)),
+        }
+        tokio::time::sleep(LOOK_AGAIN).await;
     }
 }

@@ -68,6 +68,15 @@ impl Ended {
         }
     }
 
+    /// Whether Izar has failed a request that it did not find wrong.
+    pub fn is_our_failure(&self) -> bool {
+        match self {
+            Ended::Failed(Error::CrashesWorkers | Error::ReplicasFull { .. }) => true,
+            Ended::Failed(error) => error.row().status >= 500,
+            Ended::Finished { .. } | Ended::Gone => false,
+        }
+    }
+
     /// The name in metrics and in `izar turns list`.
     pub fn name(&self) -> &'static str {
         match self {

@@ -13,24 +13,22 @@ use std::time::Duration;
 use futures_util::stream::{BoxStream, StreamExt};
 use izar_admin_types::Stage;
 use izar_admin_types::trace::EventKind;
-use izar_cluster::agents::{AgentLost, JobStream, NoPlace, Seat};
+use izar_cluster::agents::{AgentLost, JobStream};
 use izar_cluster::metrics::{Counter, Histogram};
 use izar_common::chat::{Finish, Job, JobEvent, Task, Usage};
 use izar_common::draft::Drafted;
 use izar_common::id::{NumericsId, WorkerId};
-use izar_common::tune::Content;
 use izar_common::wire::Tagged;
 use izar_state::filter::Findings;
 use izar_state::turns::Course;
 use tokio::time::Instant;
 
 use super::client::Client;
-use super::jobs::job;
+use super::jobs::{RETRY_PAUSE, job, place_again, supply, watch};
 use super::outcome::{Ended, Totals};
 use super::record;
 use super::wait::Supply;
 use crate::Inference;
-use crate::adapters::Visit;
 use crate::admit::Admitted;
 use crate::cache::Recording;
 use crate::contexts::Pieces;
@@ -40,13 +38,6 @@ use crate::generation::{ATTEMPTS, End, Generation, Guard, Settings};
 use crate::output::Ending;
 use crate::reuse::Reuse;
 use crate::running::Listed;
-
-/// Pause before a failed job is sent to another worker. The second value applies from the second
-/// failure in a row: it may take a moment to notice that an agent is dead.
-const RETRY_PAUSE: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(250)];
-
-/// How often a job that has no replica to run on looks for one.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
 /// How often a choice sends its adapter to a worker. It needs that once for each worker that it runs on.
 const SUPPLIES: u32 = 8;
@@ -204,6 +195,8 @@ struct Branch<'a> {
     resumed: bool,
     /// Workers that have failed since the last token.
     failed: Vec<WorkerId>,
+    /// The first workers that answered it with an error, or not at all, although they lived.
+    erred: Vec<WorkerId>,
     /// How often it has sent its adapter.
     supplies: u32,
 }
@@ -347,6 +340,7 @@ impl<'a> Pump<'a> {
                 numerics: begun_by,
                 resumed: begun_by.is_some() && request.delivery.cursor.events[choice as usize] > 0,
                 failed: Vec::new(),
+                erred: Vec::new(),
                 supplies: 0,
             };
             inexact |= branch.computed_by(by);
@@ -499,6 +493,12 @@ impl<'a> Pump<'a> {
             return None;
         }
         let branch = &mut self.branches[at];
+        if let (Ok(JobEvent::Failed { .. }), Source::Worker(stream)) = (&event, &branch.source)
+            && stream.is_watched
+            && branch.erred.len() < ATTEMPTS as usize
+        {
+            branch.erred.push(stream.worker.clone());
+        }
         let step = match (event, &mut branch.guard) {
             (Ok(event), Some(guard)) => guard.on(&mut branch.generation, event),
             (Ok(event), None) => branch.generation.on(event),
@@ -569,6 +569,12 @@ impl<'a> Pump<'a> {
     /// Ends a choice. Returns how the turn ended, if this was the last one.
     fn finished(&mut self, at: usize, finish: Finish, client: &mut Client) -> Option<Ended> {
         let branch = &mut self.branches[at];
+        if let Source::Worker(stream) = &branch.source {
+            let watch = watch(self.inference, self.request);
+            self.inference
+                .agents
+                .finished(watch, &stream.worker, &branch.erred);
+        }
         branch.source = Source::Ended;
         let choice = branch.choice;
         client.vectors(choice, branch.generation.vectors.take());
@@ -658,6 +664,7 @@ impl<'a> Pump<'a> {
         let pause = RETRY_PAUSE[(failures - 1).min(RETRY_PAUSE.len() - 1)];
         branch.source = Source::Placing(Box::pin(place_again(
             inference,
+            request,
             job,
             branch.failed.clone(),
             pause,
@@ -738,49 +745,5 @@ fn settings(request: &Admitted) -> Settings {
 fn note_agent(course: &mut Course, stream: &JobStream) {
     if course.agents.len() < RECORDED_AGENTS && !course.agents.contains(&stream.agent) {
         course.agents.push(stream.agent.clone());
-    }
-}
-
-/// Sends a worker the adapter that it lacks, and then the job again.
-async fn supply(
-    inference: &Inference,
-    request: &Admitted,
-    seat: Seat,
-    job: Job,
-) -> Result<Box<JobStream>, Error> {
-    let adapter = request
-        .served
-        .adapter
-        .as_ref()
-        .ok_or_else(crate::adapters::unexpected)?;
-    let mut visit = Visit::new(&inference.adapters, &request.served, Some(seat.clone()));
-    match visit.supply(adapter.id, Content::Adapter, adapter).await {
-        Ok(()) => Ok(Box::new(inference.agents.submit_to(&seat, job).await)),
-        Err(Error::Interrupted { .. }) => {
-            place_again(inference, job, vec![seat.worker], RETRY_PAUSE[1]).await
-        }
-        Err(error) => Err(error),
-    }
-}
-
-/// Places a job as soon as a replica has room for it. If the deployment has only one replica, that
-/// means waiting for its restart.
-async fn place_again(
-    inference: &Inference,
-    job: Job,
-    failed: Vec<WorkerId>,
-    pause: Duration,
-) -> Result<Box<JobStream>, Error> {
-    tokio::time::sleep(pause).await;
-    let patience = Instant::now() + inference.limits.replica_wait();
-    loop {
-        match inference.agents.submit_avoiding(job.clone(), &failed).await {
-            Err(NoPlace::NoReplicaReady { .. } | NoPlace::AllFull { .. })
-                if Instant::now() < patience =>
-            {
-                tokio::time::sleep(LOOK_AGAIN).await;
-            }
-            placed => return Ok(Box::new(placed?)),
-        }
     }
 }

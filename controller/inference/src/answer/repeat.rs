@@ -16,7 +16,7 @@ use izar_state::command::{Command, Origin, Reply};
 use izar_state::turns::{Outcome, Turn};
 use tokio::time::Instant;
 
-use super::jobs::job;
+use super::jobs::start;
 use super::record::record_end;
 use crate::Inference;
 use crate::admit::{Admitted, Claim};
@@ -154,10 +154,7 @@ async fn compute_again(
             reason: reason.to_owned(),
         });
     }
-    let stream = inference
-        .agents
-        .submit(job(inference, request, choice, 0))
-        .await?;
+    let stream = start(inference, request, choice).await?;
     if stream.numerics != request.delivery.cursor.numerics {
         return Err(no_exact_replica());
     }

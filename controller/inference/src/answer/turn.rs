@@ -19,7 +19,7 @@ use izar_state::turns::Outcome;
 
 use super::client::Client;
 use super::held;
-use super::jobs::{job, refused, resume_all};
+use super::jobs::{refused, resume_all, start};
 use super::outcome::{Ended, Totals};
 use super::pump::pump;
 use super::record::{self, NotOpened};
@@ -132,19 +132,24 @@ impl Turn {
         } = self;
         let mut jobs = loop {
             let mut jobs: Vec<_> = (0..request.work.choices)
-                .map(|choice| inference.agents.submit(job(inference, request, choice, 0)))
+                .map(|choice| start(inference, request, choice))
                 .map(|submitted| future::maybe_done(Box::pin(submitted)))
                 .collect();
             let Some(no_place) = refused(&mut jobs).await else {
                 break jobs;
             };
             let may_wait = request.held.pass.as_ref().is_some_and(Pass::may_wait);
-            if !(may_wait && matches!(no_place, NoPlace::AllFull { .. })) {
+            let passes = match no_place {
+                NoPlace::AllFull { .. } => true,
+                NoPlace::Spared { is_awaited, .. } => is_awaited && !request.served.has_fallback(),
+                _ => false,
+            };
+            if !(may_wait && passes) {
                 return Err(Ended::Failed(no_place.into()));
             }
             drop(jobs);
-            // Another controller was faster and filled the worker. This request keeps its position and
-            // tries again before later ones.
+            // Another controller was faster and filled the worker, or a suspect waits for a second replica.
+            // This request keeps its position and tries again before later ones.
             tokio::select! {
                 () = tokio::time::sleep(PLACE_AGAIN) => {}
                 () = client.gone() => return Err(Ended::Gone),
@@ -273,6 +278,10 @@ impl Turn {
             self.recorder = Recorder::Resumed;
         }
         totals.course.total_ms = self.request.ctx.at.elapsed().as_millis() as u32;
+        let has_output = totals.usage.completion_tokens > 0;
+        if !has_output && ended.is_our_failure() && self.request.work.outgoing.is_none() {
+            totals.usage = Usage::default();
+        }
 
         // A tenant's setting applies only while the request still has its exchange.
         let replication = self.request.replication();

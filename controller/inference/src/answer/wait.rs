@@ -69,6 +69,8 @@ pub(super) async fn wait(
         }
     }
 
+    let watch = super::jobs::watch(inference, request);
+    inference.agents.check(watch).map_err(Error::from)?;
     if inference.agents.needs_waking(&request.served.deployment) {
         Box::pin(wake(inference, request, listed, client)).await?;
     }

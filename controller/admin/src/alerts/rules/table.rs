@@ -149,6 +149,32 @@ static DEFINITIONS: &[Definition] = &[
         check: slow_worker,
     },
     Definition {
+        name: "IzarWorkerFailsRequests",
+        severity: Severity::Warning,
+        title: [
+            "A worker fails requests that its peers finish",
+            "某个 worker 处理失败的请求，其他副本都能完成",
+        ],
+        advice: [
+            "It is taken out. Find the cause with `izar models logs`.",
+            "该 worker 已被摘除。用 `izar models logs` 查找原因。",
+        ],
+        check: erring_worker,
+    },
+    Definition {
+        name: "IzarRequestCrashesWorkers",
+        severity: Severity::Warning,
+        title: [
+            "A request of this key crashes workers",
+            "该密钥的某个请求导致 worker 崩溃",
+        ],
+        advice: [
+            "The request is refused. Find the cause with `izar models logs`, and tell the key's owner.",
+            "该请求已被拒绝。用 `izar models logs` 查找原因，并通知密钥的使用方。",
+        ],
+        check: crashing_request,
+    },
+    Definition {
         name: "IzarGpuQuarantined",
         severity: Severity::Warning,
         title: ["A GPU is quarantined", "GPU 已被隔离"],

@@ -15,6 +15,7 @@ struct World {
     has_leader: bool,
     controller: Option<Reading>,
     agent: AgentView,
+    crashes: u64,
     traffic: Traffic,
     config: Config,
     partner: Report,
@@ -31,6 +32,7 @@ impl World {
         });
         let mut world = Self {
             has_leader: true,
+            crashes: 2,
             controller: Some(Reading {
                 machine,
                 ..Reading::default()
@@ -120,6 +122,10 @@ impl World {
             .fleet
             .agents
             .insert("a1".parse().unwrap(), self.agent);
+        for number in 1..=self.crashes {
+            let crash = fixture::crash(number, &[(7, Default::default())]);
+            snapshot.fleet.crashed(&"a1".parse().unwrap(), crash);
+        }
         let facts = Facts {
             now_ms: NOW_MS,
             site: &site,
@@ -163,6 +169,10 @@ const FAULTS: &[(&str, Fault)] = &[
     ("WorkerSlow m.0", |w| {
         w.agent.slow = [("m.0".parse().unwrap(), "why".into())].into()
     }),
+    ("WorkerFailsRequests m.0", |w| {
+        w.agent.failing = [("m.0".parse().unwrap(), "why".into())].into()
+    }),
+    ("RequestCrashesWorkers key7", |w| w.crashes = 3),
     ("ReplicasMissing m", |w| {
         w.config = fixture::config("m 2", "m.0@a1")
     }),

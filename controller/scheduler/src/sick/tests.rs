@@ -1,0 +1,72 @@
+//! When workers are taken out, return and restart.
+
+use super::*;
+use crate::fixture::{config, fleet};
+
+const FAST: Option<Duration> = Some(Duration::from_millis(100));
+const SLOW: Option<Duration> = Some(Duration::from_millis(1_000));
+
+fn id(name: &str) -> WorkerId {
+    name.parse().unwrap()
+}
+
+fn site() -> (Triage, Fleet, Config) {
+    let fleet = fleet("a1 m.0 ready 0 0 0\na2 m.1 ready 0 0 0", 0);
+    (Triage::default(), fleet, config("m 2", "m.0@a1 m.1@a2"))
+}
+
+#[test]
+fn only_frequent_failures_of_good_requests_take_a_worker_out() {
+    let (mut triage, _, config) = site();
+    let mut is_out =
+        |worker, failed: &[WorkerId]| triage.finished(&config, &id(worker), failed, 0).is_some();
+    for _ in 0..100 {
+        assert!(!is_out("m.1", &[id("m.0"), id("m.1")]), "all fail it");
+        assert!(!is_out("m.1", &[id("m.0")]), "it fails one in six");
+        (0..5).for_each(|_| assert!(!is_out("m.0", &[])));
+    }
+    assert_eq!(
+        [(); 3].map(|()| is_out("m.1", &[id("m.0")])),
+        [false, false, true]
+    );
+}
+
+#[test]
+fn a_slow_worker_restarts_with_back_off_and_returns_once_it_is_fast() {
+    let (mut triage, mut fleet, config) = site();
+    triage.slow(&config, &id("m.0"), "why", 0);
+    let mut restarts = Vec::new();
+    for second in 0..340 {
+        let now_ms = second * 1_000;
+        triage.finished(&config, &id("m.1"), &[], now_ms);
+        for order in triage.orders(&fleet, &config, now_ms) {
+            let own = if second < 300 { SLOW } else { FAST };
+            match order {
+                Order::Restart(..) => restarts.push(second),
+                Order::Probe { worker, .. } => {
+                    assert_eq!(triage.probed(&worker, own, FAST, now_ms), own == FAST)
+                }
+            }
+        }
+    }
+    assert_eq!(restarts, [6, 66, 186]);
+    triage.mark(&mut fleet);
+    assert!(fleet.agents.values().all(|view| view.slow.is_empty()));
+}
+
+#[test]
+fn broken_workers_restart_one_at_a_time() {
+    let (mut triage, _, config) = site();
+    let mut fleet = fleet("a1 m.0 backoff 0 0 0\na1 m.1 backoff 0 0 0", 0);
+    fleet.agents.values_mut().next().unwrap().broken = vec![id("m.0"), id("m.1")];
+    assert_eq!(triage.orders(&fleet, &config, 0).len(), 1);
+    assert_eq!(triage.orders(&fleet, &config, 500), []);
+
+    for (state, orders) in [(WorkerState::Loading, 0), (WorkerState::Ready, 1)] {
+        let view = fleet.agents.values_mut().next().unwrap();
+        view.broken = vec![id("m.1")];
+        let first = &mut std::sync::Arc::make_mut(view.report.as_mut().unwrap()).workers[0];
+        (first.state, first.restarts) = (state, 1);
+        assert_eq!(triage.orders(&fleet, &config, 60_000).len(), orders);
+    }
+}
