@@ -9,14 +9,16 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use izar_common::health::{Machine, Report, WorkerReport, WorkerState};
-use izar_common::id::{Hash, NodeId, WorkerId};
+use izar_common::id::{DeploymentId, Hash, NodeId, WorkerId};
 use izar_common::wire::agent::{Cards, EngineOptions, ModelDisk, Troubles};
 use izar_common::wire::external::Offers;
 use izar_common::wire::faults::{CRASH_MEMORY_MS, Crash, Faults};
 use izar_sizing::Footprint;
+use izar_state::Config;
 use serde::Serialize;
 
 use crate::suspects::Suspects;
+use crate::restarts::{Restarts, Setback};
 use crate::takeovers::Takeovers;
 
 /// Agents that are remembered. Certificates already limit their number; this limits the memory that
@@ -70,6 +72,9 @@ pub struct AgentView {
     /// The disk of its model files, once it has said so.
     #[serde(skip)]
     pub model_disk: Option<Arc<ModelDisk>>,
+    /// What keeps failing on it.
+    #[serde(skip)]
+    pub restarts: Restarts,
     /// Its external engines.
     #[serde(skip)]
     pub offers: Offers,
@@ -154,6 +159,23 @@ impl Fleet {
             for used_ms in view.used_ms.values_mut() {
                 *used_ms = now_ms.min(*used_ms);
             }
+        }
+    }
+
+    /// The failures of a deployment on each connected agent that has any.
+    pub fn setbacks(&self, deployment: &DeploymentId) -> impl Iterator<Item = Setback> {
+        let connected = self.agents.values().filter(|view| view.connected);
+        connected.filter_map(move |view| view.restarts.setback(deployment))
+    }
+
+    /// Forgets where changed deployments have failed, because their old settings may have been the cause.
+    pub fn forget_setbacks(&mut self, before: &Config, now: &Config) {
+        let is_same = |id: &DeploymentId| {
+            let both = before.deployments.get(id).zip(now.deployments.get(id));
+            both.is_some_and(|(old, new)| old.revision == new.revision && old.engine == new.engine)
+        };
+        for view in self.agents.values_mut() {
+            view.restarts.keep_setbacks(is_same);
         }
     }
 
@@ -247,6 +269,7 @@ impl Fleet {
                 (worker.worker.clone(), since_ms.copied().unwrap_or(now_ms))
             };
             view.used_ms = report.workers.iter().map(used).collect();
+            view.restarts.observe(&report, now_ms);
             view.report = Some(report.into());
         }
     }

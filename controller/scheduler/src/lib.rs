@@ -19,6 +19,7 @@ pub mod planner;
 pub mod prefixes;
 pub mod queue;
 pub mod repairs;
+pub mod restarts;
 pub mod room;
 pub mod routing;
 pub mod scaling;

@@ -12,15 +12,18 @@
 //! worker comes first; when it is ready, the old one retires, which means that it finishes its
 //! requests and takes no new ones. So a deployment never has fewer ready workers than it had or
 //! wants, unless no agent has room for both. An agent that stays away loses its workers if others
-//! can take them. Planning again with the result changes nothing.
+//! can take them, and so does one on which they keep failing (`moves`).
+//! Planning again with the result changes nothing.
 
 mod extras;
 mod fit;
 mod groups;
+mod moves;
 mod outlook;
 mod vacancies;
 
 use std::borrow::Cow;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::engines::EngineKind;
@@ -33,6 +36,7 @@ use izar_state::{Config, Deployment, Placement, Plan, REPLICA_LIMIT, Standing};
 
 use crate::cards;
 use crate::fleet::{AgentView, Fleet, Unsized};
+use crate::restarts::Failing;
 pub use extras::{Shortage, can_grow, lacks_room, shortage};
 use fit::{Part, Spot};
 pub use outlook::{Beside, Prospect, blocked, prospect, room, unmet};
@@ -56,9 +60,6 @@ pub const RETIRE_MS: u64 = 1_000;
 /// How long a retiring worker may take to finish its requests. If others can continue them, it need
 /// not take that long: the requests move there, and a draining agent has its own time limit.
 pub const RETIRE_LIMIT_MS: u64 = 900_000;
-
-/// After this many restarts, a worker leaves cards that look healthy, if its twins work on theirs.
-const RESTARTS_ON_A_CARD: u32 = 3;
 
 /// The times that a plan depends on, in Unix milliseconds.
 #[derive(Debug, Clone, Copy)]
@@ -86,6 +87,7 @@ pub fn plan(config: &Config, fleet: &Fleet, times: Times) -> Option<Plan> {
         draft.dissolve_broken(deployment);
         draft.leave_lost(deployment);
         draft.retire_surplus(deployment);
+        draft.move_failing(deployment);
         draft.place_missing(deployment);
         draft.spread(deployment);
         draft.renew(deployment);
@@ -253,7 +255,7 @@ impl<'a> Draft<'a> {
     /// The ones among them that are what the deployment wants and are where they may be, by number.
     fn right(&self, deployment: &Deployment) -> Vec<WorkerId> {
         let may_stay = |id: &WorkerId, part: &Placement| {
-            !self.fenced(deployment, part, id)
+            !self.fenced(part, id)
                 && !matches!(
                     self.config.standing(&part.agent),
                     Some(Standing::Draining { .. })
@@ -291,7 +293,7 @@ impl<'a> Draft<'a> {
     /// Whether a worker's GPU is at fault. The worker is then replaced if any agent has room. This
     /// includes one that failed because of its GPU, but not one that is fetching or loading its model,
     /// which may still recover.
-    fn fenced(&self, deployment: &Deployment, place: &Placement, id: &WorkerId) -> bool {
+    fn fenced(&self, place: &Placement, id: &WorkerId) -> bool {
         let view = self
             .fleet
             .agents
@@ -304,21 +306,9 @@ impl<'a> Draft<'a> {
                 && !cards::is_unchecked(view)
                 && self.cards(view, &place.revision, &place.engine).is_err()
         };
-        let works_elsewhere = || {
-            // The members of a group restart together, so their counts blame no card.
-            deployment.engine.device == Device::AnyCuda
-                && deployment.engine.nodes() == 1
-                && self
-                    .own(deployment)
-                    .any(|(id, twin)| is_twin(twin, deployment) && self.ready(id))
-        };
         reported.is_some_and(|worker| match worker.state {
             WorkerState::Fenced => true,
-            WorkerState::Backoff => {
-                worker.share == 0
-                    || view.is_some_and(lacks_cards)
-                    || (worker.restarts >= RESTARTS_ON_A_CARD && works_elsewhere())
-            }
+            WorkerState::Backoff => worker.share == 0 || view.is_some_and(lacks_cards),
             WorkerState::Fetching | WorkerState::Loading | WorkerState::Ready => false,
         })
     }
@@ -343,8 +333,8 @@ impl<'a> Draft<'a> {
         self.place(deployment, &lost);
     }
 
-    /// Retires surplus workers: first those that are not ready, then those that share an agent,
-    /// then the highest numbers.
+    /// Retires surplus workers: first those that keep failing or are not ready, then those that
+    /// share an agent, then the highest numbers.
     fn retire_surplus(&mut self, deployment: &Deployment) {
         loop {
             let right = self.right(deployment);
@@ -353,13 +343,23 @@ impl<'a> Draft<'a> {
             // If a new worker is still starting on an agent of its own, wait for it. Then one of
             // those that share an agent retires.
             let has_stand_in = right.iter().any(|id| shares(id) && self.ready(id));
-            let awaited = |id: &WorkerId| !self.ready(id) && !shares(id) && has_stand_in;
+            let worst = right.iter().filter_map(|id| self.failing(id)).max();
+            let awaited = |id: &WorkerId| match worst {
+                None => !self.ready(id) && !shares(id) && has_stand_in,
+                Some(Failing::Unstable) => !self.ready(id) && self.failing(id).is_none(),
+                Some(Failing::CannotStart) => false,
+            };
             let surplus = right.len().saturating_sub(deployment.replicas as usize);
             if surplus == 0 || (surplus == 1 && right.iter().any(awaited)) {
                 return;
             }
             let rank = |(number, id): &(usize, &WorkerId)| {
-                (self.ready(id), !shares(id), std::cmp::Reverse(*number))
+                (
+                    Reverse(self.failing(id)),
+                    self.ready(id),
+                    !shares(id),
+                    Reverse(*number),
+                )
             };
             let Some(id) = right
                 .iter()
@@ -407,6 +407,7 @@ impl<'a> Draft<'a> {
             let Some(to) = self
                 .best(deployment)
                 .filter(|spot| !counts.contains_key(&spot.agent))
+                .filter(|spot| !self.has_failed_on(&spot.agent, deployment))
             else {
                 return;
             };

@@ -2,7 +2,7 @@
 //!
 //! Every controller can read every model's files, so this is soft state, and covers models that an earlier
 //! release imported. Only headers are read, beside the planner's loop, which a slow disk or KMS must
-//! not delay.
+//! not delay. The same loop drops what the fleet knows of settings that have changed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,13 +25,16 @@ const UNREADABLE_RETRY: Duration = Duration::from_secs(30);
 /// Runs until the controller stops.
 pub(super) async fn run(inner: &Inner) {
     let mut changes = inner.raft.config();
+    let mut before = changes.borrow().clone();
     loop {
         let config = changes.borrow_and_update().clone();
         inner.roster.with_fleet(|fleet| {
+            fleet.forget_setbacks(&before, &config);
             fleet
                 .footprints
                 .retain(|revision, _| config.models.contains_key(revision))
         });
+        before = config.clone();
         let deployed: BTreeSet<_> = config
             .deployments
             .values()

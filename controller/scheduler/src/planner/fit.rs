@@ -36,8 +36,13 @@ pub struct Spot {
 /// What makes a spot worse than another, the most important first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank {
+    /// The deployment has just kept failing on this agent.
+    pub is_avoided: bool,
     twins_on_agent: usize,
+    setbacks: u32,
     twins_on_cards: usize,
+    /// A failing worker tries its server's cards in turn, so it cannot alternate between two bad ones.
+    is_tried: bool,
     health: Reverse<u8>,
     /// A split model sums over its cards twice in every layer.
     lacks_nvlink: bool,
@@ -222,7 +227,12 @@ impl Draft<'_> {
             device,
             free_bytes: (device == Device::Cpu).then(|| self.host_free_bytes(agent, placed)),
             rank: Rank {
+                is_avoided: view.restarts.is_avoided_by(&deployment.id),
                 twins_on_agent: twins,
+                setbacks: view
+                    .restarts
+                    .setback(&deployment.id)
+                    .map_or(0, |setback| setback.count),
                 workers_on_agent: placed.len(),
                 ..Rank::default()
             },
@@ -333,7 +343,14 @@ impl Draft<'_> {
         let first = row[0].number;
         let numbers = first..first + row.len() as u16;
         let neighbours = || numbers.clone().flat_map(|card| on_card(placed, card));
+        let mut failing = view
+            .workers()
+            .iter()
+            .filter(|worker| view.restarts.failing(&worker.worker).is_some())
+            .filter_map(|worker| self.workers.get(&worker.worker));
         let rank = Rank {
+            is_tried: failing
+                .any(|place| is_twin(place, deployment) && first <= place.engine.cards().start),
             twins_on_cards: neighbours()
                 .filter(|place| is_twin(place, deployment))
                 .count(),

@@ -57,7 +57,7 @@ impl Draft<'_> {
     pub(super) fn dissolve_broken(&mut self, deployment: &Deployment) {
         let is_broken = |id, part: &Placement| {
             is_lost(self.fleet, self.times, &part.agent)
-                || self.fenced(deployment, part, id)
+                || self.fenced(part, id)
                 || (self.config.repair_of(&part.agent).is_some() && !self.ready(id))
         };
         let broken: Vec<_> = self

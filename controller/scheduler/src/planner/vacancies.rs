@@ -68,7 +68,7 @@ impl Draft<'_> {
     }
 
     /// The first of equals wins, and agents are sorted by name.
-    fn choose(&self, vacancies: &Vacancies, deployment: &Deployment) -> Option<Spot> {
+    pub(super) fn choose(&self, vacancies: &Vacancies, deployment: &Deployment) -> Option<Spot> {
         let spots = vacancies.values();
         match &deployment.engine.external {
             Some(external) if external.nodes > 1 => self.group(spots.cloned().collect(), external),

@@ -1,7 +1,10 @@
 //! Runs the scaler with the real planner and state, against agents that do what the plan says.
 
+mod moves;
+
 use izar_common::id::{NodeId, WorkerId};
 use izar_common::wire::Tagged;
+use izar_common::wire::external::Offers;
 use izar_state::State;
 use izar_state::command::{Command, Rejection, Reply};
 use izar_state::deployments::options::{DeploymentOptions, Options};
@@ -21,12 +24,28 @@ struct Site {
     queued: Vec<DeploymentId>,
     /// The GPUs of each agent. Its label `name` is its name.
     agents: BTreeMap<NodeId, u32>,
-    ages_s: BTreeMap<(WorkerId, NodeId), u32>,
+    offers: Offers,
+    /// The agents on which no worker starts.
+    broken: Vec<NodeId>,
+    processes: BTreeMap<(WorkerId, NodeId), Process>,
     now_ms: u64,
     /// The requests for `m`, and how many of them a worker's cache holds.
     jobs: u32,
     cached_jobs: u32,
     changes: Vec<ScalingChange>,
+}
+
+#[derive(Default)]
+struct Process {
+    age_s: u32,
+    restarts: u32,
+}
+
+impl Process {
+    fn restart(&mut self) {
+        self.age_s = 0;
+        self.restarts += 1;
+    }
 }
 
 fn deployment(id: &str, replicas: u32) -> Deployment {
@@ -46,7 +65,9 @@ impl Site {
             leads: true,
             queued: Vec::new(),
             agents: names.zip(gpus.iter().copied()).collect(),
-            ages_s: BTreeMap::new(),
+            offers: Offers::default(),
+            broken: Vec::new(),
+            processes: BTreeMap::new(),
             now_ms: 1 << 40,
             jobs: 0,
             cached_jobs: 4,
@@ -117,7 +138,7 @@ impl Site {
 
     fn report(&mut self) {
         let plan = self.state.config_snapshot().plan;
-        self.ages_s
+        self.processes
             .retain(|(id, _), _| plan.workers.contains_key(id));
         let share = self.jobs.div_ceil(self.ready("m").max(1));
         for (agent, gpus) in &self.agents {
@@ -125,11 +146,18 @@ impl Site {
             report.gpus = *gpus;
             report.memory_bytes = 1 << 40;
             report.labels.insert("name".into(), agent.to_string());
-            for (id, place) in plan.workers.iter().filter(|(_, at)| at.agent == *agent) {
-                let age_s = self.ages_s.entry((id.clone(), agent.clone())).or_default();
-                *age_s += 1;
+            for (id, place) in plan.workers.iter().filter(|(_, at)| at.on(agent).is_some()) {
+                let process = self
+                    .processes
+                    .entry((id.clone(), agent.clone()))
+                    .or_default();
+                process.age_s += 1;
+                if place.agents().any(|agent| self.broken.contains(agent)) {
+                    process.restart();
+                }
                 let said = match place.retiring_ms {
-                    _ if *age_s < LOADING_S => "loading 0 0".to_owned(),
+                    _ if process.age_s == 0 => "backoff 0 0".to_owned(),
+                    _ if process.age_s < LOADING_S => "loading 0 0".to_owned(),
                     Some(since_ms) => {
                         format!("ready {} 0", u8::from(self.now_ms < since_ms + 8_000))
                     }
@@ -140,11 +168,12 @@ impl Site {
                     ),
                 };
                 let one = fixture::fleet(&format!("{agent} {id} {said} 0"), 0);
-                report
-                    .workers
-                    .extend_from_slice(one.agents[agent].workers());
+                let mut worker = one.agents[agent].workers()[0].clone();
+                worker.restarts = process.restarts;
+                report.workers.push(worker);
             }
             self.fleet.connect(agent, self.now_ms);
+            self.fleet.agents.get_mut(agent).unwrap().offers = self.offers.clone();
             self.fleet.report(agent, report, self.now_ms);
         }
     }

@@ -44,6 +44,8 @@ const NOISE_JOBS: f64 = 0.1;
 pub struct Sample {
     pub wanted: u32,
     pub ready: u32,
+    /// Workers that will not be ready soon. Nothing waits for them.
+    pub failing: u32,
     /// A worker is starting, or its load is unknown.
     pub is_starting: bool,
     /// Workers are being replaced by those of another revision, or with other settings.
@@ -96,7 +98,7 @@ impl Sample {
             ..Self::default()
         };
         for worker in idle::workers(config, fleet, &deployment.id) {
-            let Some((_, worker)) = worker else {
+            let Some((view, worker)) = worker else {
                 sample.is_starting = true;
                 continue;
             };
@@ -109,17 +111,22 @@ impl Sample {
                         _ => worker.load.running.clamp(1, worker.places()),
                     };
                 }
-                // One that keeps failing must not keep the deployment from shrinking.
+                WorkerState::Fenced => sample.failing += 1,
+                _ if view.restarts.failing(&worker.worker).is_some() => sample.failing += 1,
                 WorkerState::Fetching | WorkerState::Loading => {
                     sample.is_starting |= worker.restarts == 0;
                 }
-                WorkerState::Backoff | WorkerState::Fenced => {}
+                WorkerState::Backoff => {}
             }
         }
         if has_queue {
             sample.jobs = sample.jobs.max(sample.places + 1);
         }
         sample
+    }
+
+    fn is_settled(&self) -> bool {
+        self.ready + self.failing >= self.wanted
     }
 }
 
@@ -145,7 +152,7 @@ impl Trend {
             self.note_change(sample.wanted);
         }
         self.last = sample;
-        if let Some(added_s) = self.added_s.take_if(|_| sample.ready >= sample.wanted) {
+        if let Some(added_s) = self.added_s.take_if(|_| sample.is_settled()) {
             self.loading_s = (self.now_s - added_s).min(LOADING_LIMIT_S);
             self.backlog_until_s = self.now_s + self.loading_s / 2;
         }
@@ -164,7 +171,7 @@ impl Trend {
 
     pub fn reason_to_add(&self) -> Option<String> {
         if self.waiting_s < self.up_after_s
-            || self.last.ready < self.last.wanted
+            || !self.last.is_settled()
             || self.now_s < self.backlog_until_s
         {
             return None;

@@ -240,13 +240,21 @@ fn no_worker_goes_where_cuda_does_not_work() {
 }
 
 #[test]
-fn a_worker_leaves_a_card_on_which_it_alone_keeps_failing() {
-    let mut cluster = Cluster::new(2, &[&[80; 3]]);
-    cluster.settle();
-    cluster.report().workers[0].state = WorkerState::Backoff;
-    assert_eq!(cluster.settle(), "a1:0 a1:1");
-    cluster.report().workers[0].restarts = RESTARTS_ON_A_CARD;
-    assert_eq!(cluster.settle(), "a1:1 a1:2");
+fn a_failing_worker_tries_the_cards_of_its_only_server_in_turn() {
+    let mut cluster = Cluster::new(1, &[&[80; 3]]);
+    assert_eq!(cluster.settle(), "a1:0");
+    let agent = "a1".parse().unwrap();
+    for next in ["a1:1", "a1:2", "a1:0"] {
+        for restarts in 0..4 {
+            let mut report = cluster.report().clone();
+            report.workers[0].state = WorkerState::Backoff;
+            report.workers[0].restarts = restarts;
+            cluster
+                .fleet
+                .report(&agent, report, 5_000 * u64::from(restarts));
+        }
+        assert_eq!(cluster.settle(), next);
+    }
 }
 
 #[test]
