@@ -17,8 +17,8 @@ use izar_sizing::Footprint;
 use izar_state::Config;
 use serde::Serialize;
 
-use crate::suspects::Suspects;
 use crate::restarts::{Restarts, Setback};
+use crate::suspects::Suspects;
 use crate::takeovers::Takeovers;
 
 /// Agents that are remembered. Certificates already limit their number; this limits the memory that

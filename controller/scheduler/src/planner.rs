@@ -357,6 +357,7 @@ impl<'a> Draft<'a> {
                 (
                     Reverse(self.failing(id)),
                     self.ready(id),
+                    self.works(id),
                     !shares(id),
                     Reverse(*number),
                 )

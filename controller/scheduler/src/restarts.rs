@@ -16,6 +16,11 @@ const FAILED_STARTS_MS: u64 = 5_000;
 /// A worker is unstable after this many crashes, which is more than one request may cause.
 const CRASHES: u32 = 4;
 
+/// A restart hangs if it loads this many times as long as the last start did, and `OVERDUE_MS` more. An
+/// agent waits far longer, because it allows for the largest models.
+const OVERDUE_TIMES: u64 = 3;
+const OVERDUE_MS: u64 = 45_000;
+
 /// Being ready for this long cancels a worker's crashes, and clears its server.
 const STABLE_MS: u64 = 600_000;
 
@@ -34,7 +39,7 @@ const SETBACK_LIMIT: usize = 256;
 /// How a worker keeps failing; the worse comes last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Failing {
-    /// It becomes ready, but is restarted again and again.
+    /// It becomes ready, but is restarted again and again, or its restart hangs.
     Unstable,
     CannotStart,
 }
@@ -69,6 +74,10 @@ struct Streak {
     failed_ms: [u64; 2],
     /// When its present process became ready.
     ready_ms: Option<u64>,
+    /// Since when it loads, and how long its last successful start took.
+    loading_ms: Option<u64>,
+    took_ms: Option<u64>,
+    is_overdue: bool,
 }
 
 impl Restarts {
@@ -111,7 +120,8 @@ impl Restarts {
                 },
             };
             let streak = before.after(worker, now_ms);
-            if streak.failing().is_some() && streak.restarts > before.restarts {
+            let has_failed = streak.restarts > before.restarts || streak.is_overdue;
+            if streak.failing().is_some() && has_failed {
                 self.note_failure(&worker.deployment, before.failing().is_none());
             }
             self.workers.insert(worker.worker.clone(), streak);
@@ -164,8 +174,17 @@ impl Streak {
             };
             self.failed_starts += failures;
         }
+        let loading_ms = self.loading_ms.take().filter(|_| failures == 0);
+        let loaded_for_ms = loading_ms.map(|since_ms| now_ms.saturating_sub(since_ms));
+        if worker.state == WorkerState::Loading {
+            self.loading_ms = loading_ms.or(Some(now_ms));
+            let limit_ms = self.took_ms.map(|ms| OVERDUE_TIMES * ms + OVERDUE_MS);
+            self.is_overdue |= limit_ms.is_some() && loaded_for_ms >= limit_ms;
+        }
         if matches!(worker.state, WorkerState::Ready | WorkerState::Fenced) {
             self.failed_starts = 0;
+            self.is_overdue = false;
+            self.took_ms = loaded_for_ms.or(self.took_ms);
             self.ready_ms = Some(self.ready_ms.unwrap_or(now_ms).min(now_ms));
         }
         if self.is_stable(now_ms) {
@@ -184,7 +203,7 @@ impl Streak {
         if self.failed_starts >= FAILED_STARTS && last_ms - first_ms >= FAILED_STARTS_MS {
             return Some(Failing::CannotStart);
         }
-        (self.crashes >= CRASHES).then_some(Failing::Unstable)
+        (self.crashes >= CRASHES || self.is_overdue).then_some(Failing::Unstable)
     }
 }
 

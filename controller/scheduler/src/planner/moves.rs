@@ -33,7 +33,14 @@ impl Draft<'_> {
     /// Whether a worker is on its way to being ready, for all that is known.
     pub(super) fn is_coming(&self, id: &WorkerId) -> bool {
         let view = self.fleet.agents.get(&self.workers[id].agent);
-        view.is_some_and(|view| view.connected) && !self.ready(id) && self.failing(id).is_none()
+        view.is_some_and(|view| view.connected && !view.broken.contains(id))
+            && !self.ready(id)
+            && self.failing(id).is_none()
+    }
+
+    /// Whether a worker is ready, and not taken out.
+    pub(super) fn works(&self, id: &WorkerId) -> bool {
+        self.ready(id) && !self.fleet.agents[&self.workers[id].agent].is_sick(id)
     }
 
     pub(super) fn has_failed_on(&self, agent: &NodeId, deployment: &Deployment) -> bool {
@@ -73,7 +80,7 @@ impl Draft<'_> {
         let earlier = self.failed_places(deployment).saturating_sub(1);
         let back_off_ms = doubled(BACK_OFF_MS, earlier) - BACK_OFF_MS;
         let is_due = waited_ms >= back_off_ms.min(BACK_OFF_LIMIT_MS);
-        let is_urgent = waited_ms >= BESIDE_WORKING_MS && working.iter().any(|id| self.ready(id));
+        let is_urgent = waited_ms >= BESIDE_WORKING_MS && working.iter().any(|id| self.works(id));
         let Some(worst) = failing.first().filter(|_| is_due || is_urgent) else {
             return;
         };

@@ -44,7 +44,7 @@ const NOISE_JOBS: f64 = 0.1;
 pub struct Sample {
     pub wanted: u32,
     pub ready: u32,
-    /// Workers that will not be ready soon. Nothing waits for them.
+    /// Workers that are taken out, or will not be ready soon. Nothing waits for them.
     pub failing: u32,
     /// A worker is starting, or its load is unknown.
     pub is_starting: bool,
@@ -103,6 +103,9 @@ impl Sample {
                 continue;
             };
             match worker.state {
+                _ if view.is_sick(&worker.worker) || view.broken.contains(&worker.worker) => {
+                    sample.failing += 1
+                }
                 WorkerState::Ready => {
                     sample.ready += 1;
                     sample.jobs += worker.load.jobs();

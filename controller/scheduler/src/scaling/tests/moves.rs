@@ -111,6 +111,30 @@ fn an_unstable_worker_serves_until_a_successor_is_ready() {
 }
 
 #[test]
+fn a_worker_whose_restart_hangs_gets_a_successor() {
+    let mut site = Site::new(&[1, 1]);
+    site.crash("a1");
+    for second in 0..120 {
+        site.processes.first_entry().unwrap().get_mut().age_s = 0;
+        site.run(1);
+        assert!(second > 3 * LOADING_S || site.servers() == "a1");
+    }
+    assert!(site.servers().ends_with("a2"));
+}
+
+#[test]
+fn a_replica_that_is_taken_out_adds_no_capacity_and_is_drained_first() {
+    let mut site = Site::busy(&[1, 1]);
+    let view = site.fleet.agents.get_mut("a1").unwrap();
+    view.failing.insert(name("m.0"), "it fails".into());
+    let config = site.state.config_snapshot();
+    let sample = Sample::take(&config, &site.fleet, &config.deployments["m"], false);
+    assert_eq!((sample.ready, sample.failing, sample.places), (1, 1, 4));
+    site.jobs = 0;
+    assert_eq!(site.follow(100), ["a1 a2", "a2"]);
+}
+
+#[test]
 fn a_group_finds_out_which_of_its_servers_is_broken() {
     let mut site = Site::new(&[1, 1, 1]);
     site.serve_externally(2, false);
