@@ -1,26 +1,36 @@
 //! The word filter: finds the terms of a project's list in prompts and answers.
 //!
 //! `list` reads a list, `fold` decides which characters count as the same, `terms` and `numbers`
-//! search, and `screen` applies the verdicts to a text that arrives in pieces. Pure. The filter compares
-//! words and knows nothing about their meaning.
+//! search, and `screen` applies the verdicts to a text that arrives in pieces. `escape` decodes for both
+//! searches, and for a guard's `decoded` copy. `labels` and `pseudonyms` stand for values in prompts.
+//! Pure. The filter compares words and knows nothing about their meaning.
 //!
 //! Uses no other crate of ours.
 #![forbid(unsafe_code)]
 
+mod decoded;
+mod escape;
 mod fold;
+mod labels;
 mod list;
 mod numbers;
+mod pseudonyms;
 mod screen;
 mod terms;
+mod view;
 
 use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+pub use decoded::{carry_over, decode};
+pub use escape::{DEPTH, TooDeep, check_depth};
+pub use labels::Labels;
 pub use list::{LIST_BYTES, List, Mistakes};
-pub use numbers::NumberKind;
-pub use screen::Screen;
+pub use numbers::{NumberKind, personal_numbers};
+pub use pseudonyms::{Pseudonyms, Restorer};
+pub use screen::{Screen, complete_passage};
 
 /// What happens to a text that contains a term.
 #[derive(
@@ -31,12 +41,14 @@ pub use screen::Screen;
 pub enum Verdict {
     /// The term is only counted.
     Flag,
-    /// Its letters are replaced by `*`.
+    /// Its letters are replaced by `*`. In a prompt, a number is replaced by a label.
     Mask,
     /// A prompt is rejected with an error, and an answer ends before the term.
     Block,
     /// Like `Block`, but the client gets the category's reply as the answer or as the end of it.
     Refuse,
+    /// A provider gets a placeholder, and the value is put back into its answer. On site, nothing changes.
+    Pseudonymize,
 }
 
 /// Whether a text goes to the model or comes from it.
@@ -50,7 +62,7 @@ pub enum Side {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Syntax {
     Plain,
-    /// An escape such as `\u00e9` counts as the character that it stands for.
+    /// It stays valid: escapes are masked whole, and a masked number gets quotes.
     Json,
 }
 
@@ -97,6 +109,14 @@ impl Findings {
         }
     }
 
+    /// Keeps only what categories with this verdict have found.
+    pub fn only(mut self, list: &List, verdict: Verdict) -> Self {
+        let has_verdict = |category: &usize| list.categories()[*category].verdict == verdict;
+        self.counts.retain(|category, _| has_verdict(category));
+        self.stop = self.stop.filter(has_verdict);
+        self
+    }
+
     pub fn hits(&self, list: &List) -> Vec<Hit> {
         let hit = |(category, count): (&usize, &u32)| {
             let Category { name, verdict, .. } = &list.categories()[*category];
@@ -111,7 +131,13 @@ impl Findings {
 }
 
 impl Verdict {
-    const ALL: [Self; 4] = [Self::Flag, Self::Mask, Self::Block, Self::Refuse];
+    const ALL: [Self; 5] = [
+        Self::Flag,
+        Self::Mask,
+        Self::Block,
+        Self::Refuse,
+        Self::Pseudonymize,
+    ];
 
     /// Its name in lists and metrics.
     pub fn as_str(self) -> &'static str {
@@ -120,6 +146,7 @@ impl Verdict {
             Self::Mask => "mask",
             Self::Block => "block",
             Self::Refuse => "refuse",
+            Self::Pseudonymize => "pseudonymize",
         }
     }
 }

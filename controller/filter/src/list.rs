@@ -118,10 +118,23 @@ impl List {
 
     /// Whether the text of a list asks for personal numbers. Only its headings are read.
     pub fn names_numbers(text: &str) -> bool {
-        let lines = text.trim_start_matches('\u{feff}').lines();
-        lines
-            .filter_map(|line| line.trim().strip_prefix('[')?.split_once(']'))
-            .any(|(name, rest)| category(name, rest).is_ok_and(|read| !read.numbers.is_empty()))
+        headings(text).any(|category| !category.numbers.is_empty())
+    }
+
+    /// Whether a heading in the text of a list has this verdict.
+    pub fn names_verdict(text: &str, verdict: Verdict) -> bool {
+        headings(text).any(|category| category.verdict == verdict)
+    }
+
+    /// Whether a heading in the text of a list keeps anything in a prompt from a provider.
+    pub fn hides_input(text: &str) -> bool {
+        headings(text).any(|one| one.verdict != Verdict::Flag && one.side != Some(Side::Output))
+    }
+
+    pub fn pseudonymizes(&self) -> bool {
+        self.categories
+            .iter()
+            .any(|category| category.verdict == Verdict::Pseudonymize)
     }
 
     /// The names of the personal numbers that it looks for.
@@ -281,6 +294,14 @@ impl Draft {
     }
 }
 
+/// The categories in the text of a list, without reading its terms.
+fn headings(text: &str) -> impl Iterator<Item = Category> {
+    let lines = text.trim_start_matches('\u{feff}').lines();
+    lines
+        .filter_map(|line| line.trim().strip_prefix('[')?.split_once(']'))
+        .filter_map(|(name, rest)| category(name, rest).ok())
+}
+
 /// Reads what follows the name of a category.
 fn category(name: &str, rest: &str) -> Result<Category, String> {
     let (words, reply) = match rest.split_once('"') {
@@ -305,11 +326,20 @@ fn category(name: &str, rest: &str) -> Result<Category, String> {
         .into_iter()
         .find(|known| known.as_str() == verdict)
         .ok_or_else(|| {
-            format!("`{verdict:.40}` is not a verdict; use block, refuse, mask or flag")
+            format!(
+                "`{verdict:.40}` is not a verdict; use block, refuse, mask, pseudonymize or flag"
+            )
         })?;
     if reply.is_some() && verdict != Verdict::Refuse {
         return Err("only `refuse` has a reply".to_owned());
     }
+    let side = match (verdict, side) {
+        (Verdict::Pseudonymize, Some(Side::Output)) => {
+            return Err("`pseudonymize` applies only to prompts; remove `output`".to_owned());
+        }
+        (Verdict::Pseudonymize, _) => Some(Side::Input),
+        _ => side,
+    };
     Ok(Category {
         name: name.to_owned(),
         verdict,
@@ -360,6 +390,10 @@ mod tests {
             ("[allow]\nx", "the list has no terms"),
             ("# note\nx\ny", "line 2: terms need a heading"),
             ("[a] drop\nx", "line 1: `drop` is not a verdict"),
+            (
+                "[a] pseudonymize output\nx",
+                "line 1: `pseudonymize` applies",
+            ),
             ("[a]\nx", "line 1: write `[NAME] VERDICT`"),
             ("[a] flag both\nx", "line 1: write `[NAME] VERDICT`"),
             ("[a] flag passport", "line 1: write `[NAME] VERDICT`"),

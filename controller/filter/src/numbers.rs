@@ -8,21 +8,20 @@
 mod amount;
 mod digits;
 mod email;
-mod escape;
 mod kind;
 mod narrow;
+mod rewritten;
 #[cfg(test)]
 mod tests;
-mod view;
 
 use std::ops::Range;
 
 use serde::de::IgnoredAny;
 
 use super::{Syntax, Verdict};
+use crate::view::{View, WORD_BYTES, find, is_in_word};
 pub use kind::NumberKind;
 use narrow::Narrow;
-use view::{View, WORD_BYTES, find, is_in_word};
 
 /// No rule looks further back.
 const CONTEXT_BYTES: usize = 2 * WORD_BYTES;
@@ -33,22 +32,62 @@ pub type Rule = (NumberKind, (Verdict, usize));
 /// A number or an address in the text.
 #[derive(Debug, Clone)]
 pub struct Number {
+    pub kind: NumberKind,
+    /// Its normal spelling, which is the same however it is written.
+    pub value: String,
     /// Its bytes in the whole text.
     pub span: Range<usize>,
-    /// Those of each letter and digit, which may be a whole escape.
+    /// Those of the JSON number that it is in, whose mask needs quotes.
+    pub literal: Option<Range<usize>>,
+    /// Those of each letter and digit of either, which may be a whole escape.
     pub letters: Vec<Range<usize>>,
-    /// If it is a mail address, its normal spelling.
-    pub address: Option<String>,
     pub rule: (Verdict, usize),
-    /// It is a JSON number, so its mask needs quotes.
-    pub is_literal: bool,
+}
+
+impl Number {
+    pub fn address(&self) -> Option<&str> {
+        (self.kind == NumberKind::Email).then_some(&self.value)
+    }
+}
+
+/// Where a list with all kinds would find numbers and addresses. Whoever cuts or joins text keeps them whole.
+pub fn personal_numbers(text: &str) -> Vec<(NumberKind, Range<usize>)> {
+    let found = find_all(text, NumberKind::ALL).into_iter();
+    found.map(|number| (number.kind, number.span)).collect()
 }
 
 /// The mail addresses in a text, in their normal spelling.
 pub fn addresses(text: &str) -> impl Iterator<Item = String> {
-    let (rules, mut found) = ([(NumberKind::Email, (Verdict::Flag, 0))], Vec::new());
+    find_all(text, [NumberKind::Email])
+        .into_iter()
+        .map(|number| number.value)
+}
+
+/// Whether a number or an address begins in `body`, if that is read as it is written.
+pub fn begins_number(
+    view: &View<'_>,
+    body: Range<usize>,
+    is_wanted: &impl Fn(NumberKind) -> bool,
+) -> bool {
+    let first = view
+        .back(body.end, |byte| byte.is_ascii_digit())
+        .max(body.start);
+    let is_name = || {
+        let end = view.forward(body.end, |byte| is_in_word(byte) && byte != b'%');
+        let is_spaced = view.has(end, "@=20") || view.has(end, "@%20");
+        view.at(end) == b'@' && !is_spaced
+            || view.has(end, " @")
+            || view.before(body.start) == b'=' && view.has(end, "%40")
+    };
+    first < body.end && !digits::at(view, first, is_wanted).is_empty()
+        || is_wanted(NumberKind::Email) && is_name()
+}
+
+fn find_all<const N: usize>(text: &str, kinds: [NumberKind; N]) -> Vec<Number> {
+    let rules = kinds.map(|kind| (kind, (Verdict::Flag, 0)));
+    let mut found = Vec::new();
     Scanner::new(Syntax::Plain).scan(text, true, &rules, &mut found);
-    found.into_iter().filter_map(|number| number.address)
+    found
 }
 
 /// The search in one text. Places count the bytes of `text`.
@@ -146,15 +185,19 @@ impl Scanner {
             if kind != NumberKind::Email {
                 self.covered = span.end;
             }
-            let span = literal.as_ref().unwrap_or(&span);
+            let source =
+                |span: &Range<usize>| self.text.source(span.start)..self.text.source(span.end);
             let matching = rules.iter().filter(|(wanted, _)| *wanted == kind);
             found.extend(matching.map(|(_, rule)| Number {
-                span: self.text.source(span.start)..self.text.source(span.end),
-                letters: self.text.letters(span.clone()),
-                address:
-                    (kind == NumberKind::Email).then(|| email::normalize(view.slice(span.clone()))),
+                kind,
+                value: match kind {
+                    NumberKind::Email => email::normalize(view.slice(span.clone())),
+                    _ => digits::normalize(view.slice(span.clone())),
+                },
+                span: source(&span),
+                literal: literal.as_ref().map(source),
+                letters: self.text.letters(literal.as_ref().unwrap_or(&span).clone()),
                 rule: *rule,
-                is_literal: literal.is_some(),
             }));
         }
         self.place = match (self.place, view.at(at)) {

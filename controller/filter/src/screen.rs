@@ -4,16 +4,25 @@
 //! Terms are judged in the order in which they begin, once nothing that begins earlier can still
 //! appear. So the result is the same however the text is cut. Personal numbers are judged among the
 //! terms; a list that has them also holds back the last word.
+//!
+//! A text with escapes is read twice: decoded, and as it is written, because `C:\nightingale` has no line
+//! break. A term in either reading counts.
+
+mod cuts;
+mod prompt;
+mod reading;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::fold::{Part, fold, unescape};
 use super::numbers::{Number, Scanner};
-use super::terms::{Term, Terms};
-use super::{Findings, List, Side, Syntax, Verdict};
+use super::terms::Terms;
+use super::{Findings, List, Side, Syntax, Verdict, escape};
+pub use cuts::complete_passage;
+use prompt::extent;
+use reading::{Escapes, Letter, Reading};
 
 /// A long text is searched in pieces of this size, which stay in the processor's cache.
 const PIECE_BYTES: usize = 2 << 10;
@@ -26,12 +35,12 @@ pub struct Screen {
     /// The text from `released` on.
     held: String,
     released: usize,
-    /// How far the text has been turned into letters. Only an incomplete escape follows.
-    read: usize,
-    /// The letters at which a term that has not been judged may begin, and all after them.
-    letters: Vec<Letter>,
-    /// Whether the next letter may continue a word.
-    is_in_word: bool,
+    written: Reading,
+    /// Only while it differs from `written`.
+    decoded: Option<Reading>,
+    mode: Mode,
+    /// What the modes for whole texts collect.
+    found: Vec<Found>,
     /// Terms that end here or earlier are inside an allowed phrase.
     allowed_until: usize,
     /// The held characters that will be replaced, in order. An empty range inserts a quote.
@@ -44,24 +53,33 @@ pub struct Screen {
     counted_until: BTreeMap<usize, usize>,
 }
 
-/// A folded letter, and the character that it came from.
-#[derive(Debug, Clone, Copy)]
-struct Letter {
-    folded: char,
-    /// It continues a word, so no term begins or ends before it.
-    is_joined: bool,
-    bytes: u8,
-    from: usize,
+/// What happens to the values that are found.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    /// Masked ones become stars at once.
+    Stream,
+    /// Masked ones are collected.
+    OnSite,
+    /// So are those that get placeholders.
+    Leaving,
+    /// So are those that would stop the text.
+    Locate,
 }
 
 /// A term or a number in the text.
 struct Match {
-    /// Places in `Screen::letters`.
-    letters: Range<usize>,
-    /// As in [`Term`].
+    /// The bytes of each letter. Never empty.
+    letters: Vec<Range<usize>>,
+    /// The verdict and its category; `None` for an allowed phrase.
     rule: Option<(Verdict, usize)>,
-    /// Its place in `Screen::numbers`.
-    number: Option<usize>,
+    number: Option<Number>,
+}
+
+/// A match that counts.
+struct Found {
+    letters: Vec<Range<usize>>,
+    verdict: Verdict,
+    number: Option<Number>,
 }
 
 impl Screen {
@@ -75,9 +93,10 @@ impl Screen {
             syntax,
             held: String::new(),
             released: 0,
-            read: 0,
-            letters: Vec::new(),
-            is_in_word: false,
+            written: Reading::default(),
+            decoded: None,
+            mode: Mode::Stream,
+            found: Vec::new(),
             allowed_until: 0,
             masks: VecDeque::new(),
             scanner: has_numbers.then(|| Box::new(Scanner::new(syntax))),
@@ -106,18 +125,45 @@ impl Screen {
 
     /// Ends the text, and returns the rest that may be shown.
     pub fn finish(mut self, findings: &mut Findings) -> String {
-        self.pause(findings)
+        self.end(findings)
     }
 
     /// Like [`Screen::finish`], but the text may go on later. A term that spans the gap is still found,
     /// although its beginning has been shown. A number ends at the gap.
     pub fn pause(&mut self, findings: &mut Findings) -> String {
-        let (mut shown, open) = (String::new(), self.letters.clone());
+        let mut open = [Vec::new(), Vec::new()];
+        if findings.stop.is_none()
+            && self
+                .list
+                .wanted(self.side)
+                .is_some_and(|wanted| wanted.terms.is_some())
+        {
+            self.read_letters(true);
+            open = [
+                &self.written,
+                self.decoded.as_ref().unwrap_or(&self.written),
+            ]
+            .map(|reading| reading.letters.clone());
+        }
+        let shown = self.end(findings);
+        // The terms that end before the gap have been judged.
+        self.allowed_until = self.written.read;
+        let decoded = self.decoded.insert(self.written.clone());
+        [self.written.letters, decoded.letters] = open;
+        shown
+    }
+
+    /// Returns a whole text as it is, up to any stop, and its values in the order in which they begin.
+    fn collect(mut self, mode: Mode, text: &str, findings: &mut Findings) -> (String, Vec<Found>) {
+        self.mode = mode;
+        (self.push(text, findings) + &self.end(findings), self.found)
+    }
+
+    fn end(&mut self, findings: &mut Findings) -> String {
+        let mut shown = String::new();
         if findings.stop.is_none() {
             self.advance(true, findings, &mut shown);
         }
-        // The terms that end before the gap have been judged.
-        (self.letters, self.allowed_until) = (open, self.read);
         shown
     }
 
@@ -134,201 +180,156 @@ impl Screen {
         if settled == Some(self.released) && !is_end {
             return;
         }
-        self.read_letters(is_end);
-        self.is_in_word &= !is_end;
-        let mut settled = settled.unwrap_or(self.read);
+        let settled = settled.unwrap_or(self.released + self.held.len());
 
-        let terms = wanted.terms.as_ref();
-        let (mut matches, depth) = terms.map(|terms| self.search(terms)).unwrap_or_default();
-        for (place, number) in self.numbers.iter().enumerate() {
-            // Its letters wait for what may be a JSON escape.
-            if number.span.end > self.read {
-                settled = settled.min(number.span.start);
+        let mut matches: Vec<_> = self.numbers.drain(..).map(Match::of).collect();
+        let mut depths = [0; 2];
+        let mut undecided = settled;
+        if let Some(terms) = &wanted.terms {
+            self.read_letters(is_end);
+            depths = self.search(terms, is_end, &mut matches);
+            for (reading, depth) in self.readings().zip(depths) {
+                undecided = undecided.min(reading.first_open(terms, depth, |_, _| true));
             }
-            matches.push(Match {
-                letters: self.letter_at(number.span.start)..self.letter_at(number.span.end),
-                rule: Some(number.rule),
-                number: Some(place),
-            });
         }
-        matches.sort_unstable_by_key(Match::order);
+        matches.sort_by_key(Match::order);
+        // Both readings have the terms that are written without escapes.
+        matches.dedup_by(|a, b| a.number.is_none() && a.order() == b.order());
 
-        let tail = self.letters.len() - if is_end { 0 } else { depth };
-        let incomplete = self.first_open(terms, tail, |_, _| true);
-        let undecided = incomplete.min(self.letter_at(settled));
-        let (decided, waiting) =
-            matches.split_at(matches.partition_point(|found| found.letters.start < undecided));
-        for found in decided {
-            self.judge(found, findings);
-            if findings.stop.is_some() {
-                return self.release(self.letters[found.letters.start].from, shown);
+        let mut until = settled;
+        for found in matches {
+            let span = extent(&found.letters);
+            if span.start < undecided {
+                self.judge(found, findings);
+                if findings.stop.is_some() {
+                    return self.release(span.start, shown);
+                }
+            } else if let Some(number) = found.number {
+                // A quote may have to go before its sign.
+                until = until.min(number.literal.as_ref().unwrap_or(&span).start);
+                self.numbers.push(number);
+            } else if self.hides(span.end, found.rule) {
+                until = until.min(span.start);
             }
         }
 
         // Flagged terms and allowed phrases need not be held back while they are incomplete.
-        let open = self.first_open(terms, incomplete, |end, term| self.hides(end, term.rule));
-        let complete = waiting
-            .iter()
-            .find(|found| self.hides(found.letters.end, found.rule));
-        let first_held = complete.map_or(open, |found| found.letters.start.min(open));
-        let until = self.letters.get(first_held).map(|letter| letter.from);
-        let mut until = until.unwrap_or(self.read).min(settled);
-        if !self.numbers.is_empty() {
-            let places = waiting.iter().filter_map(|found| found.number);
-            self.numbers = places.map(|place| self.numbers[place].clone()).collect();
-            // A quote may have to go before the sign of a number.
-            until = self
-                .numbers
-                .iter()
-                .map(|number| number.span.start)
-                .fold(until, usize::min);
+        if let Some(terms) = &wanted.terms {
+            for (reading, depth) in self.readings().zip(depths) {
+                until = until.min(reading.first_open(terms, depth, |last, term| {
+                    self.hides(last.map_or(usize::MAX, |last| last.range().end), term.rule)
+                }));
+            }
         }
         self.release(until, shown);
-        self.letters.drain(..undecided);
+        self.written.forget(undecided);
+        self.decoded.take_if(|decoded| {
+            decoded.forget(undecided);
+            *decoded == self.written
+        });
     }
 
-    /// The place of the first letter from a position on.
-    fn letter_at(&self, position: usize) -> usize {
-        match position < self.read {
-            true => self
-                .letters
-                .partition_point(|letter| letter.from < position),
-            false => self.letters.len(),
-        }
+    fn readings(&self) -> impl Iterator<Item = &Reading> {
+        [&self.written].into_iter().chain(&self.decoded)
     }
 
     fn read_letters(&mut self, is_end: bool) {
-        let mut rest = &self.held[self.read - self.released..];
-        while let Some(mut c) = rest.chars().next() {
-            let mut bytes = c.len_utf8();
-            if c == '\\' && self.syntax == Syntax::Json {
-                let Some(escape) = unescape(rest, is_end) else {
-                    return;
-                };
-                (c, bytes) = escape;
-            }
-            for part in fold(c) {
-                let is_spaced = matches!(part, Part::Spaced(_));
-                if let Part::Spaced(folded) | Part::Unspaced(folded) = *part {
-                    self.letters.push(Letter {
-                        folded,
-                        is_joined: is_spaced && self.is_in_word,
-                        bytes: bytes as u8,
-                        from: self.read,
-                    });
-                }
-                self.is_in_word = is_spaced;
-            }
-            rest = &rest[bytes..];
-            self.read += bytes;
+        let rest = &self.held[self.written.read - self.released..];
+        if self.decoded.is_none() && escape::find_mark(rest).is_some() {
+            self.decoded = Some(self.written.clone());
         }
+        let escapes = match self.syntax {
+            Syntax::Plain => Escapes::None,
+            Syntax::Json => Escapes::Json,
+        };
+        self.written.push(rest, escapes, is_end);
+        if let Some(decoded) = &mut self.decoded {
+            decoded.push(
+                &self.held[decoded.read - self.released..],
+                Escapes::All,
+                is_end,
+            );
+        }
+        self.decoded.take_if(|decoded| *decoded == self.written);
     }
 
-    /// Finds the terms that neither begin nor end inside a word.
-    /// Also returns the most letters at the end that begin a term.
-    fn search(&self, terms: &Terms) -> (Vec<Match>, usize) {
-        let is_in_word = |place: usize| {
-            let letter = self.letters.get(place);
-            letter.map_or(self.is_in_word, |letter| letter.is_joined)
-        };
-        let mut matches = Vec::new();
-        let folded = self
-            .letters
-            .iter()
-            .map(|letter| (letter.folded, letter.is_joined));
-        let depth = terms.search(folded, |start, term| {
-            let letters = start..start + term.letters.len();
-            if !is_in_word(letters.start) && !is_in_word(letters.end) {
+    /// Adds the terms of each reading, and returns how many of its last letters may begin another.
+    fn search(&self, terms: &Terms, is_end: bool, matches: &mut Vec<Match>) -> [usize; 2] {
+        let mut depths = [0; 2];
+        for (reading, depth) in self.readings().zip(&mut depths) {
+            *depth = reading.search(terms, |letters, term| {
+                let mut letters: Vec<_> = letters.iter().map(Letter::range).collect();
+                // A ligature is several letters.
+                letters.dedup();
                 matches.push(Match {
                     letters,
                     rule: term.rule,
                     number: None,
                 });
-            }
-        });
-        (matches, depth)
+            });
+        }
+        if is_end { [0; 2] } else { depths }
     }
 
-    /// The first place, from `first` on, where a `wanted` term may begin that is not complete yet. `wanted`
-    /// also gets the place where the term would end.
-    fn first_open(
-        &self,
-        terms: Option<&Terms>,
-        first: usize,
-        wanted: impl Fn(usize, &Term) -> bool,
-    ) -> usize {
-        let count = self.letters.len();
-        let Some(terms) = terms else {
-            return count;
-        };
-        let tail: Vec<char> = self.letters[first..]
-            .iter()
-            .map(|letter| letter.folded)
-            .collect();
-        let is_open = |start: &usize| {
-            !self.letters[*start].is_joined
-                && terms.beginning_with(&tail[start - first..]).any(|term| {
-                    let end = start + term.letters.len();
-                    (end > count || self.is_in_word) && wanted(end, term)
-                })
-        };
-        (first..count).find(is_open).unwrap_or(count)
-    }
-
-    /// Whether a term that ends before the letter at `end` would be hidden from the client.
+    /// Whether a term that ends at a position would be hidden from the client.
     fn hides(&self, end: usize, rule: Option<(Verdict, usize)>) -> bool {
-        rule.is_some_and(|(verdict, _)| verdict != Verdict::Flag) && !self.is_allowed(end)
+        rule.is_some_and(|(verdict, _)| verdict != Verdict::Flag) && end > self.allowed_until
     }
 
-    fn is_allowed(&self, end: usize) -> bool {
-        let last = self.letters.get(end.saturating_sub(1));
-        last.is_some_and(|last| last.range().end <= self.allowed_until)
-    }
-
-    fn judge(&mut self, found: &Match, findings: &mut Findings) {
-        let number = found.number.map(|place| &self.numbers[place]);
+    fn judge(&mut self, found: Match, findings: &mut Findings) {
+        let Match {
+            letters,
+            rule,
+            number,
+        } = found;
+        let span = extent(&letters);
         // Phrases match without their punctuation, but in an address it makes a difference.
-        let address = number.and_then(|number| number.address.as_deref());
-        if self.is_allowed(found.letters.end)
+        let address = number.as_ref().and_then(Number::address);
+        if span.end <= self.allowed_until
             && address.is_none_or(|address| self.list.allows_address(address))
         {
             return;
         }
-        let letters = &self.letters[found.letters.clone()];
-        let Some((verdict, category)) = found.rule else {
-            self.allowed_until = letters[letters.len() - 1].range().end;
+        let Some((verdict, category)) = rule else {
+            self.allowed_until = span.end;
             return;
         };
+        if verdict == Verdict::Pseudonymize && matches!(self.mode, Mode::Stream | Mode::OnSite) {
+            return;
+        }
         let counted_until = self.counted_until.get(&category).copied().unwrap_or(0);
-        if number.is_none_or(|number| number.span.start >= counted_until) {
+        if number.is_none() || span.start >= counted_until {
             *findings.counts.entry(category).or_default() += 1;
             self.counted_until
-                .extend(number.map(|number| (category, number.span.end)));
+                .extend(number.is_some().then_some((category, span.end)));
         }
         match verdict {
             Verdict::Flag => {}
-            Verdict::Block | Verdict::Refuse => findings.stop = Some(category),
-            // What is between the letters stays, so JSON keeps its structure.
-            Verdict::Mask => {
-                let free = self.masks.back().map_or(self.released, |last| last.end);
-                let literal =
-                    number.filter(|number| number.is_literal && number.span.start >= free);
-                let quoted = literal.map(|number| &number.span);
-                self.masks.extend(quoted.map(|span| span.start..span.start));
-                if let Some(number) = number {
-                    let unmasked = number.letters.iter().filter(|letter| letter.end > free);
-                    self.masks
-                        .extend(unmasked.map(|letter| letter.start.max(free)..letter.end));
-                    self.masks.extend(quoted.map(|span| span.end..span.end));
-                    return;
-                }
-                for letter in letters {
-                    if letter.from >= self.masks.back().map_or(self.released, |last| last.end) {
-                        self.masks.push_back(letter.range());
-                    }
-                }
+            Verdict::Block | Verdict::Refuse if self.mode != Mode::Locate => {
+                findings.stop = Some(category)
+            }
+            Verdict::Mask if self.mode == Mode::Stream => {
+                self.mask(&letters, number.and_then(|number| number.literal))
+            }
+            Verdict::Block | Verdict::Refuse | Verdict::Mask | Verdict::Pseudonymize => {
+                self.found.push(Found {
+                    letters,
+                    verdict,
+                    number,
+                });
             }
         }
+    }
+
+    /// What is between the letters stays, and a `literal` gets quotes, so JSON keeps its structure.
+    fn mask(&mut self, letters: &[Range<usize>], literal: Option<Range<usize>>) {
+        let free = self.masks.back().map_or(self.released, |last| last.end);
+        let quoted = literal.as_ref().filter(|span| span.start >= free);
+        let unmasked = letters.iter().filter(|letter| letter.end > free);
+        self.masks.extend(quoted.map(|span| span.start..span.start));
+        self.masks
+            .extend(unmasked.map(|letter| letter.start.max(free)..letter.end));
+        self.masks.extend(quoted.map(|span| span.end..span.end));
     }
 
     /// Shows the text before a position.
@@ -352,24 +353,25 @@ impl Screen {
 }
 
 impl Match {
-    /// At the same place, allowed phrases are judged first, and verdicts that end the text last. A number
+    fn of(number: Number) -> Self {
+        Self {
+            letters: number.letters.clone(),
+            rule: Some(number.rule),
+            number: Some(number),
+        }
+    }
+
+    /// At the same place, allowed phrases are judged first, and masks before what ends the text. A number
     /// comes before a term, because its mask may begin with a quote.
     fn order(&self) -> impl Ord + use<> {
         let verdict = self.rule.map(|(verdict, _)| verdict);
-        let Range { start, end } = self.letters;
+        let Range { start, end } = extent(&self.letters);
         (
             start,
             verdict,
             self.number.is_none(),
             self.rule,
             Reverse(end),
-            self.number,
         )
-    }
-}
-
-impl Letter {
-    fn range(&self) -> Range<usize> {
-        self.from..self.from + usize::from(self.bytes)
     }
 }

@@ -1,5 +1,8 @@
 //! What the filter finds, and that it makes no difference how a text is cut.
 
+mod escapes;
+mod prompts;
+
 use std::sync::Arc;
 
 use rand::prelude::*;

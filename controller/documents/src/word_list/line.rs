@@ -4,7 +4,7 @@ use super::Doubt;
 
 pub const QUOTES: [char; 3] = ['"', '“', '”'];
 const SEPARATORS: [char; 8] = ['\t', ',', '，', '、', ';', '；', '|', '｜'];
-const VERDICTS: [&str; 4] = ["block", "refuse", "mask", "flag"];
+const VERDICTS: [&str; 5] = ["block", "refuse", "mask", "pseudonymize", "flag"];
 const NUMBER_KINDS: [&str; 4] = ["id-number", "bank-card", "mobile-number", "email-address"];
 
 #[derive(Default)]

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::NumberKind;
-use super::view::View;
+use crate::view::View;
 
 /// These stand before or after a figure. `narrow` turns all currency signs into `$`.
 const CURRENCIES: &[&str] = &[

@@ -5,19 +5,19 @@
 
 use std::ops::Range;
 
-use super::NumberKind;
 use super::amount::is_amount;
-use super::view::{View, WORD_BYTES};
+use super::{NumberKind, rewritten};
+use crate::view::{View, WORD_BYTES};
 
 /// The digits of a mobile number, and of the longest card.
-const FEWEST: usize = 11;
-const MOST: usize = 19;
+pub const FEWEST: usize = 11;
+pub const MOST: usize = 19;
 /// No amount has more digits. A currency beside a longer number is that of an account.
 const AMOUNT_DIGITS: usize = 14;
 /// The longest gap between groups, as in ` - `.
 const GAP_BYTES: usize = 3;
 
-type Found = (NumberKind, Range<usize>);
+pub type Found = (NumberKind, Range<usize>);
 
 /// The groups that have been read from one place on.
 #[derive(Default)]
@@ -41,9 +41,15 @@ struct Groups {
 
 /// The numbers that begin in the group of digits at `start`.
 pub fn at(view: &View<'_>, start: usize, is_wanted: &impl Fn(NumberKind) -> bool) -> Vec<Found> {
-    let found = match view.digits(start) {
+    let count = view.digits(start);
+    if count == 1
+        && let Some(found) = rewritten::at(view, start, is_wanted)
+    {
+        return vec![found];
+    }
+    let found = match count {
         // Most figures are short and stand alone.
-        count @ ..FEWEST
+        ..FEWEST
             if !is_gap(view.at(start + count))
                 && !matches!(view.at(start + count), b'.' | b'/' | b'+' | b'=') =>
         {
@@ -59,6 +65,16 @@ pub fn at(view: &View<'_>, start: usize, is_wanted: &impl Fn(NumberKind) -> bool
     }
 }
 
+/// One spelling for all ways to write the same number.
+pub fn normalize(number: &[u8]) -> String {
+    let expanded = rewritten::expand(&View::new(number), 0);
+    let written = expanded.as_ref().map_or(number, |(digits, _)| digits);
+    let digits = written.iter().filter(|byte| byte.is_ascii_alphanumeric());
+    digits
+        .map(|byte| char::from(byte.to_ascii_uppercase()))
+        .collect()
+}
+
 fn longest(
     view: &View<'_>,
     start: usize,
@@ -69,7 +85,8 @@ fn longest(
         let fits = |kind: &NumberKind| {
             groups.count >= FEWEST && is_wanted(*kind) && groups.are(*kind, view)
         };
-        if let Some(kind) = NumberKind::ALL.into_iter().find(fits) {
+        let exact = NumberKind::ALL.into_iter().find(fits);
+        if let Some(kind) = exact.or_else(|| groups.rounded(view, is_wanted)) {
             let may_be_amount =
                 groups.count <= AMOUNT_DIGITS || found.is_some() && kind == NumberKind::Card;
             if !(may_be_amount && is_amount(view, start..end, kind)) {
@@ -174,6 +191,24 @@ impl Groups {
         let are_figures =
             has_decimals || are_round || self.breaks > 1 || self.is_fraction(kind, view);
         is_certain || !are_figures && (self.have_usual_sizes(kind) || self.are_spelled_out(view))
+    }
+
+    /// Their kind, if a spreadsheet has lost the check digit.
+    fn rounded(
+        &self,
+        view: &View<'_>,
+        is_wanted: &impl Fn(NumberKind) -> bool,
+    ) -> Option<NumberKind> {
+        let kind = NumberKind::of_rounded(&self.digits[..self.count], is_wanted)?;
+        // A cell's format may add groups.
+        let is_usual = match (kind, &self.sizes[..self.groups]) {
+            (_, [_]) | (NumberKind::Identity, [6, 8, 4]) => true,
+            (NumberKind::Card, [4, 4, 4, 4] | [4, 4, 4, 4, 3]) => {
+                self.is_union_pay() && self.round < 2
+            }
+            _ => false,
+        };
+        (is_usual && self.dots + self.breaks == 0 && !self.is_fraction(kind, view)).then_some(kind)
     }
 
     fn have_usual_sizes(&self, kind: NumberKind) -> bool {

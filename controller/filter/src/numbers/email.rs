@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::view::{View, is_in_word};
+use crate::view::{View, is_in_word};
 
 /// The most labels of a domain that are read.
 const LABELS: usize = 8;

@@ -23,6 +23,24 @@ impl NumberKind {
         }
     }
 
+    /// Its name in labels and placeholders.
+    pub(crate) fn noun(self) -> &'static str {
+        match self {
+            Self::Identity => "id",
+            Self::Card => "card",
+            Self::Mobile => "mobile",
+            Self::Email => "email",
+        }
+    }
+
+    /// The kind of a number whose last digits may be lost: spreadsheets keep 15, and doubles up to 17.
+    pub(super) fn of_rounded(digits: &[u8], is_wanted: &impl Fn(Self) -> bool) -> Option<Self> {
+        if digits.len() == 18 && is_wanted(Self::Identity) && has_place_and_birthday(digits) {
+            return Some(Self::Identity);
+        }
+        (is_wanted(Self::Card) && is_rounded_card(digits)).then_some(Self::Card)
+    }
+
     /// `digits` are ASCII; the eighteenth may be `x`.
     pub(super) fn accepts(self, digits: &[u8]) -> bool {
         match self {
@@ -40,11 +58,13 @@ impl NumberKind {
 /// form has neither the century nor the check digit.
 fn is_identity(digits: &[u8]) -> bool {
     let add = |sum: u32, digit: &u8| (2 * sum + u32::from(digit - b'0').min(10)) % 11;
+    has_place_and_birthday(digits) && (digits.len() == 15 || digits.iter().fold(0, add) == 1)
+}
+
+fn has_place_and_birthday(digits: &[u8]) -> bool {
     let birthday = match digits.len() {
         15 => &digits[8..12],
-        18 if matches!(value(&digits[6..8]), 18..=20) && digits.iter().fold(0, add) == 1 => {
-            &digits[10..14]
-        }
+        18 if matches!(value(&digits[6..8]), 18..=20) => &digits[10..14],
         _ => return false,
     };
     // Those of foreign permanent residents begin with 9.
@@ -65,6 +85,21 @@ fn has_issuer(digits: &[u8]) -> bool {
             | (16, 2200..=2720)
             | (16..=19, 1030..=1039 | 3000..=6999 | 8100..=9999)
     )
+}
+
+/// The fewer zeros there are as evidence, the better known the issuer must be.
+fn is_rounded_card(digits: &[u8]) -> bool {
+    let zeros = digits
+        .iter()
+        .rev()
+        .take_while(|digit| **digit == b'0')
+        .count();
+    match (digits.len(), zeros) {
+        (16, 1..=4) => matches!(value(&digits[..2]), 40..=49 | 51..=55 | 62),
+        (17..=19, 2) => digits.starts_with(b"62"),
+        (17..=19, 3..=7) => has_issuer(digits),
+        _ => false,
+    }
 }
 
 fn passes_luhn(digits: &[u8]) -> bool {

@@ -8,7 +8,8 @@ use std::ops::Range;
 use icu_properties::CodePointMapData;
 use icu_properties::props::GeneralCategory;
 
-use super::{NumberKind, escape};
+use super::{NumberKind, begins_number};
+use crate::escape;
 use crate::fold::{Part, fold};
 
 pub struct Narrow {
@@ -68,7 +69,7 @@ impl Narrow {
             let at = next + skipped;
             let written = text[at..].chars().next().expect("a character begins here");
             let read = match written {
-                '\\' | '%' | '=' => escape::read(&text[at..], is_end, is_wanted),
+                '\\' | '%' | '&' | '=' => unescape(&text[at..], is_end, is_wanted),
                 _ => Some((written, written.len_utf8())),
             };
             let Some((c, length)) = read else {
@@ -114,6 +115,22 @@ impl Narrow {
         self.read += length;
         self.anchors.push((self.bytes.len(), self.read));
     }
+}
+
+/// The character at a mark, and its length. Returns `None` if it needs more text.
+fn unescape(
+    text: &str,
+    is_end: bool,
+    is_wanted: &impl Fn(NumberKind) -> bool,
+) -> Option<(char, usize)> {
+    let read = escape::read(text, is_end, &|view, _, body| {
+        begins_number(view, body, is_wanted)
+    })?;
+    Some(match read.invalid_bytes {
+        // A byte of GBK, as in `%ba%c7`, must not join the number after it either.
+        Some(bytes) => (char::REPLACEMENT_CHARACTER, bytes),
+        None => (read.c, read.bytes),
+    })
 }
 
 /// The first character that may change. Like `view::find`, it tests 16 bytes at once.

@@ -44,6 +44,21 @@ fn a_number_is_found_however_it_is_written() {
 }
 
 #[test]
+fn boxes_and_spreadsheets_do_not_hide_a_number() {
+    for text in [
+        "7; «1; 1; 0; 1; 0; 5; 1; 9; 4; 9; 1; 2; 3; 1; 0; 0; 2; X»; 1",
+        "| tel | «1 | 3 | 8 | 0 | 0 | 1 | 3 | 8 | 0 | 0 | 0» | 25 |",
+        "«110105194912310000»，«110105194912310016»，«6222028319239050000»，«4111111111111110»",
+        "«1.3812345678E10», «1.3800138e+10», «1.1010519491231E+17», «6.222028319239054e+18»",
+        "1.38E+10, 1.38123E+10, 1.3812345678E-10, 1.38123456789E10, 6.02214076e23, 1.3812345678E10元",
+        "4000000000000000, 0.4111111111111110, 6200 1500 3100 4210",
+        "2; 1; 3; 5; 4; 2; 1; 3; 4; 5; 2; 1",
+    ] {
+        check(text);
+    }
+}
+
+#[test]
 fn its_neighbours_do_not_hide_a_number() {
     for text in [
         "tel«13800138000»or电话«13800138000»元旦 ID«11010519491231002X»name",
@@ -67,7 +82,7 @@ fn dates_amounts_and_doses_stay() {
         "13,800,138,000; 13 800 138 000; ￥13800138000; 13800138000.50; 15000000000 元",
         "15000-200000, 1500 2000 500, 150 1000 2000 mg, 135 140 138 90, 138\n1200\n1350",
         "0.13800138000, 3.14159265358, 7.4111111111111111, 135.12345678, 138.100.200.25",
-        "2 1 3 5 4 2 1 3 4 5 2 1 3, 913800138000, 110105194912310021, 4111111111111112",
+        "2 1 3 5 4 2 1 3 4 5 2 1 3, 913800138000, 110105194913310021, 4111111111111112",
         "react@18.2.0, x @ self.weight, ask @li.na, root@localhost",
         "0a1b2c3d-aaaa-4bbb-8ccc-a13800138000",
     ] {
@@ -210,8 +225,14 @@ fn a_stream_holds_little_back_and_a_pause_ends_a_number() {
         "1", "a", "1 ", "4242 ", "a@b.cc", "电", " ", "\\", "%25", "=",
     ] {
         let text = piece.repeat(3000);
+        // An escape is held until its last layer has arrived.
+        let most_held = if piece.starts_with(['\\', '%']) {
+            600
+        } else {
+            200
+        };
         assert!(
-            new().push(&text, &mut findings).len() + 200 > text.len(),
+            new().push(&text, &mut findings).len() + most_held > text.len(),
             "{piece}"
         );
     }
@@ -223,7 +244,7 @@ fn a_stream_holds_little_back_and_a_pause_ends_a_number() {
 
 #[test]
 fn random_texts_give_the_same_result_however_they_are_cut() {
-    let parts: Vec<_> = "13800138000|138|0013|4242 4242|11010519491231002|x|+86|1|０| | |-|.|,|\n|\u{200b}|@|li|a.cn|元|ﬁ|\"|\\|\\u0031|[|e|%|=|25|%31|%40|%5C|%E5|=B7|\\x30|u0031|。|/|USD"
+    let parts: Vec<_> = "13800138000|138|0013|4242 4242|11010519491231002|x|+86|1|０| | |-|.|,|\n|\u{200b}|@|li|a.cn|元|ﬁ|\"|\\|\\u0031|[|e|%|=|25|%31|%40|%5C|%E5|=B7|\\x30|u0031|。|/|USD|&|#49|;|amp;|%26|1; |1.3800138|E10"
         .split('|')
         .collect();
     let lists = [

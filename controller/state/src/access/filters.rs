@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::base::journal::Step;
 use crate::base::rejection::{Rejection, check_room};
 use crate::base::rows::{self, Replicated};
-use crate::filter::List;
+use crate::filter::{List, Verdict};
 use crate::{Event, State};
 
 /// Lists of a site. Each takes up to 512 KiB in the state, and a few megabytes once it is used.
@@ -39,6 +39,9 @@ impl Filter {
 
     /// The feature level that a controller needs to apply it.
     pub fn level(&self) -> u16 {
+        if List::names_verdict(&self.text, Verdict::Pseudonymize) {
+            return level::FOURTH;
+        }
         match List::names_numbers(&self.text) {
             true => level::THIRD,
             false => level::FIRST,

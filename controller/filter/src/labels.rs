@@ -1,0 +1,43 @@
+//! The labels that stand for masked numbers in a prompt, such as `[mobileKXVBTRMZQPLD]`.
+//!
+//! A label is a keyed hash of the number. Counting the numbers of a request would be shorter, but a
+//! stored turn's first number would then be mistaken for that of the next request. A label is one word
+//! without digits, so no term or number is found in it when it is checked again.
+
+use std::sync::Arc;
+
+use crate::NumberKind;
+
+/// 51 bits: two of a thousand numbers share a label once in eight billion times.
+const LABEL_LETTERS: usize = 12;
+
+type KeyedHash = dyn Fn(&[u8]) -> [u8; 16] + Send + Sync;
+
+/// Makes labels.
+#[derive(Clone)]
+pub struct Labels(Arc<KeyedHash>);
+
+impl Labels {
+    /// The hash needs a secret key, because there are few enough numbers to try them all.
+    pub fn new(keyed_hash: impl Fn(&[u8]) -> [u8; 16] + Send + Sync + 'static) -> Self {
+        Self(Arc::new(keyed_hash))
+    }
+
+    /// `value` is the number's normal spelling.
+    pub(crate) fn of(&self, kind: NumberKind, value: &str) -> String {
+        let hash = u128::from_le_bytes(self.0(value.as_bytes()));
+        format!("[{}{}]", kind.noun(), consonants(hash, LABEL_LETTERS))
+    }
+}
+
+/// Writes the low digits of a number as letters that spell no word.
+pub fn consonants(mut number: u128, count: usize) -> String {
+    const ALPHABET: &[u8] = b"BCDFGHJKLMNPQRSTVWXZ";
+    let base = ALPHABET.len() as u128;
+    let letter = |_| {
+        let digit = number % base;
+        number /= base;
+        char::from(ALPHABET[digit as usize])
+    };
+    (0..count).map(letter).collect()
+}
