@@ -12,6 +12,7 @@ use izar_state::filter::{List, Side};
 use serde_json::{Value, json};
 
 use crate::names::Kind;
+use crate::providers::unmasked;
 use crate::{Common, show};
 
 #[derive(Debug, Subcommand)]
@@ -51,6 +52,7 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
             let body = json!({ "text": read(&file)?.0 });
             let before = Kind::WORD_LIST.list(&common.admin()).await;
             let summary: Summary = common.admin().put(&path(&project), &body).await?;
+            unmasked::warn(&common.admin(), &project).await;
             show::print(common.json, &summary, |one| {
                 before.outcome(&project, one) + &table(std::slice::from_ref(one))
             })
@@ -65,6 +67,7 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
         }
         Command::Remove { project } => {
             let removed: Value = common.admin().delete(&path(&project)).await?;
+            unmasked::warn(&common.admin(), &project).await;
             show::print(common.json, &removed, |_| {
                 format!("removed the word list of {project}\n")
             })

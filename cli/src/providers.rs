@@ -1,5 +1,7 @@
 //! `izar providers`: which projects may reach which hosted services.
 
+pub mod unmasked;
+
 use clap::Subcommand;
 use izar_admin_types::routes::{AllowProvider, ProviderInfo};
 use izar_client::admin::escape;
@@ -44,10 +46,12 @@ pub async fn run(command: Option<Command>, common: &Common) -> anyhow::Result<()
             project,
             documents,
         } => {
-            common
-                .admin()
+            let admin = common.admin();
+            let all = admin
                 .put(&path(&provider, &project), &AllowProvider { documents })
-                .await?
+                .await?;
+            unmasked::warn(&admin, &project).await;
+            all
         }
         Command::Deny { provider, project } => {
             common.admin().delete(&path(&provider, &project)).await?

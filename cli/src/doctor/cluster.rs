@@ -100,6 +100,7 @@ async fn ask(admin: &Admin, fix: &str) -> Vec<Finding> {
     // From here on, this node's own view is enough. The quorum was checked above.
     findings.extend(super::damage::missing_weights(admin).await);
     findings.extend(super::routes::examine(admin).await);
+    findings.extend(super::providers::examine(admin).await);
     findings.extend(super::word_lists::examine(admin).await);
     let gpus = match admin.get::<Gpus>("/v1/gpus").await {
         Ok(gpus) => gpus,
