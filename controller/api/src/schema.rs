@@ -2,6 +2,7 @@
 
 use izar_common::chat::Grammar;
 use izar_inference::error::Error;
+use serde_json::Value;
 use serde_json::value::RawValue;
 
 /// Reads a schema that the client sent in `field`. It is not parsed here: a parsed schema needs many
@@ -16,14 +17,36 @@ pub fn read(field: &str, schema: Option<&RawValue>) -> Result<Grammar, Error> {
     }
 }
 
-/// Removes the white space of a JSON text, except inside strings.
+/// Writes a JSON text in one spelling, so that a model's tokens do not depend on the client's HTTP library:
+/// without white space outside strings, and with only the escapes that JSON needs. Numbers keep their digits.
 pub fn compact(json: &str) -> String {
-    let (mut quoted, mut escaped) = (false, false);
-    let keep = |c: &char| {
-        let keep = quoted || !c.is_ascii_whitespace();
-        quoted ^= *c == '"' && !escaped;
-        escaped = *c == '\\' && !escaped;
-        keep
-    };
-    json.chars().filter(keep).collect()
+    let mut written = String::with_capacity(json.len());
+    let mut rest = json;
+    while !rest.is_empty() {
+        let (between, quoted) = rest.split_at(rest.find('"').unwrap_or(rest.len()));
+        written.extend(between.split_ascii_whitespace());
+
+        let string;
+        (string, rest) = quoted.split_at(string_bytes(quoted));
+        match string
+            .contains('\\')
+            .then(|| serde_json::from_str::<Value>(string))
+        {
+            Some(Ok(value)) => written.push_str(&value.to_string()),
+            Some(Err(_)) | None => written.push_str(string),
+        }
+    }
+    written
+}
+
+/// The length of the string that `json` begins with, including its quotes.
+fn string_bytes(json: &str) -> usize {
+    let mut is_escaped = false;
+    for (at, byte) in json.bytes().enumerate().skip(1) {
+        if byte == b'"' && !is_escaped {
+            return at + 1;
+        }
+        is_escaped = byte == b'\\' && !is_escaped;
+    }
+    json.len()
 }

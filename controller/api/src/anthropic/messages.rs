@@ -138,9 +138,10 @@ fn add(
             (Some("tool_use"), Role::Assistant) => transcript.call(ToolCall {
                 id: required(block.id, "id")?,
                 name: required(block.name, "name")?,
-                arguments: block
-                    .input
-                    .map_or_else(|| "{}".to_owned(), |input| input.get().to_owned()),
+                arguments: block.input.map_or_else(
+                    || "{}".to_owned(),
+                    |input| crate::schema::compact(input.get()),
+                ),
             }),
             (Some("tool_result"), Role::User) => {
                 add_result(transcript, block, &path, &mut options.attached)?

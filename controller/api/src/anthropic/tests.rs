@@ -96,7 +96,7 @@ fn the_loop_of_a_tool_becomes_calls_and_results() {
     assert_eq!(texts(&read), expected);
     let call = &read.messages[1].calls[0];
     assert_eq!((&*call.id, &*call.name), ("t1", "f"));
-    assert_eq!(call.arguments, r#"{"city": "Bonn"}"#);
+    assert_eq!(call.arguments, r#"{"city":"Bonn"}"#);
     assert_eq!(read.messages[3].call_id.as_deref(), Some("t2"));
     let definition = r#"{"type":"function","function":{"name":"f","description":"d","parameters":{"type":"object","properties":{"z":{},"a":{}}}}}"#;
     assert_eq!(read.tools[0].definition.to_string(), definition);

@@ -134,7 +134,7 @@ fn calls(given: Vec<CallIn>, i: usize) -> Result<Vec<ToolCall>, Error> {
                 .filter(|id| !id.is_empty())
                 .unwrap_or_else(|| format!("call_{i}_{j:04}")),
             name: call.function.name,
-            arguments: arguments.to_owned(),
+            arguments: crate::schema::compact(arguments),
         })
     };
     given.into_iter().enumerate().map(call).collect()
