@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import Literal
 
 import agents
+import hosted
+import openai
 import pydantic_ai
 import scripted
 from cluster import ROOT, Cluster
@@ -74,6 +76,8 @@ class Scripted(Isolated):
     @classmethod
     def setUpClass(cls):
         super().setUpClass()
+        cls.provider = cls.enterClassContext(hosted.Provider())
+        cls.reconfigure(0, lambda text: text + cls.provider.settings("far"))
         scripted.write(cls.folder / "scripted", SCRIPT)
         cls.izar(f"models import {cls.folder / 'scripted'} --name scripted")
         cls.serve("scripted", "scripted", f"--quant f32 --cache-mib 64 --max-context {scripted.CONTEXT}")
@@ -154,6 +158,37 @@ class Scripted(Isolated):
             agent = pydantic_ai.Agent(f"{api}:scripted", tools=[self.tool], output_type=pydantic_ai.NativeOutput(Stock))
             self.assertEqual(agent.run_sync(QUESTION).output, Stock(count=417), api)
         self.assertEqual(self.calls, ["bolts"] * 2)
+
+    def test_a_hosted_model_calls_a_tool_with_a_number_that_it_never_sees(self):
+        def copies(body):
+            last = body["messages"][-1]
+            if last["role"] == "tool":
+                return hosted.says(last["content"])
+            return hosted.calls("lookup", json.dumps({"mobile": last["content"].removeprefix("Find ")}))
+
+        def lookup(mobile: str) -> str:
+            self.calls.append(mobile)
+            return f"{mobile} is now 13987654321"
+
+        async def converse():
+            async with openai.AsyncOpenAI(api_key=self.izar("keys create --project far")["key"]) as client:
+                for dialect in (agents.OpenAIResponsesModel, agents.OpenAIChatCompletionsModel):
+                    agent = agents.Agent(name="clerk", model=dialect("far", client), tools=[agents.function_tool(lookup)])
+                    asked = {"input": "Find 13812345678", "run_config": agents.RunConfig(tracing_disabled=True)}
+                    whole, streamed = await agents.Runner.run(agent, **asked), agents.Runner.run_streamed(agent, **asked)
+                    async for _ in streamed.stream_events():
+                        pass
+                    self.assertEqual({whole.final_output, streamed.final_output}, {"13812345678 is now 13987654321"})
+
+        self.provider.script = copies
+        (self.folder / "list.txt").write_text("[personal] pseudonymize mobile-number")
+        self.izar("projects set far")
+        self.izar(f"filters set far {self.folder}/list.txt")
+        self.izar("providers allow far far")
+        self.izar("routes set far far/deepseek-chat")
+        asyncio.run(converse())
+        self.assertEqual(self.calls, ["13812345678"] * 4)
+        self.assertNotRegex(json.dumps(self.provider.requests), "13812345678|13987654321")
 
 
 class Trained(Isolated):

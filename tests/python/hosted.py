@@ -5,7 +5,7 @@ import json
 import socket
 import ssl
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from services import Server
@@ -16,6 +16,7 @@ USAGE = {"prompt_tokens": 11, "completion_tokens": 7, "prompt_cache_hit_tokens":
 USAGE_DETAILS = {"completion_tokens_details": {"reasoning_tokens": 2}}
 
 Json = dict[str, Any]
+Script = tuple[int, str] | list[bytes] | Iterator[bytes] | Callable[[Json], Iterable[bytes]]
 
 
 def event(delta: Json, finish: str | None = None, usage: Json | None = None) -> bytes:
@@ -29,18 +30,30 @@ def says(text: str, usage: Json | None = USAGE) -> list[bytes]:
     return [*(event({"content": one}) for one in text), event({"content": ""}, "stop", usage), b"data: [DONE]\n\n"]
 
 
-class Provider(Server):
-    """Answers as DeepSeek would, unless `script` has a status with a message, or the pieces of a stream."""
+def calls(name: str, arguments: Iterable[str]) -> list[bytes]:
+    """A tool call with one event for each piece of its arguments."""
+    functions = [{"name": name}, *({"arguments": piece} for piece in arguments)]
+    pieces = [event({"tool_calls": [{"index": 0, "function": function}]}) for function in functions]
+    return [*pieces, event({}, "tool_calls", USAGE), b"data: [DONE]\n\n"]
 
-    def __init__(self, tls: ssl.SSLContext) -> None:
+
+class Provider(Server):
+    """Answers as DeepSeek would, unless `script` has a status with a message, or has or makes a stream's pieces."""
+
+    def __init__(self, tls: ssl.SSLContext | None = None) -> None:
         self.reset()
         super().__init__(tls)
 
     def reset(self) -> None:
-        self.script: tuple[int, str] | list[bytes] | Iterator[bytes] | None = None
+        self.script: Script | None = None
         self.connections = 0
         self.requests: list[tuple[dict[str, str], Json]] = []
         self.closed = threading.Event()
+
+    def settings(self, name: str) -> str:
+        """A controller's settings for it, if it has no TLS."""
+        url = f"http://127.0.0.1:{self.port}"
+        return f'\n[providers.{name}]\nurl = "{url}"\nflavor = "deepseek"\nmodels = ["deepseek-chat"]\n'
 
     def talk(self, connection: socket.socket) -> None:
         self.connections += 1
@@ -65,6 +78,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         self.server.requests.append(({name.lower(): value for name, value in self.headers.items()}, body))
         script = self.server.script or self.refusal(body) or answer(body)
+        if callable(script):
+            script = list(script(body))
         if isinstance(script, tuple):
             error = json.dumps({"error": {"message": script[1], "param": None}}).encode()
             self.send_response_only(script[0])

@@ -95,8 +95,10 @@ class Numbers(Cluster):
 
     def test_prompts_and_batches_are_checked_and_records_hold_no_number(self):
         self.set_list("[cards] block bank-card\n[phones] mask mobile-number\n[mail] flag email-address\n")
+        label = self.api.completions.create(model="echo", prompt=MOBILE, echo=True, max_tokens=0).choices[0].text
+        self.assertRegex(label, r"^\[mobile[A-Z]+\]$")
         # The echo model's answer depends on every byte of the prompt.
-        expected = self.chat(f"电话{masked(MOBILE)}，li@example.com").choices[0].message.content
+        expected = self.chat(f"电话{label}，li@example.com").choices[0].message.content
         prompts = [f"电话{MOBILE}，li@example.com", f"卡号{CARD}"]
         answer = self.chat(prompts[0])
         self.assertEqual(answer.choices[0].message.content, expected)

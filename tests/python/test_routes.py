@@ -447,7 +447,7 @@ class Hosted(Hosting):
         self.allow("--documents")
         for call in calls:
             last = call()
-            self.assertIn("身份证 " + "*" * 18, self.sent())
+            self.assertRegex(self.sent(), r"身份证 \[id[A-Z]+\]")
             self.assertNotIn(IDENTITY, self.sent())
             self.provider.reset()
         client.responses.create(model="far", input="again", previous_response_id=last.id)
@@ -656,6 +656,6 @@ class Llama(Hosting):
         self.assert_refused(self.ask("far", "unpermitted", key=self.ready), 403, "provider_not_allowed")
         self.set_list("[personal] mask id-number")
         self.answerer("far", f"Remember {IDENTITY}.")
-        until(lambda: f"Remember {'*' * 18}.".encode() in self.log.read_bytes())
+        until(lambda: b"Remember [id" in self.log.read_bytes())
         for text in (IDENTITY, "unpermitted"):
             self.assertNotIn(text.encode(), self.log.read_bytes())

@@ -431,21 +431,20 @@ async fn prepare(
     let ctx = RequestContext { turn, ..ctx }.or_user(request.options.user);
     let (key, model) = (caller.key.id.clone(), request.model.clone());
 
-    let grounds = match (&request.options.retrieval, &mut request.prompts[0]) {
+    let grounds = match (request.options.retrieval.clone(), &mut request.prompts[0]) {
         (Some(wanted), Prompt::Chat(chat)) => {
             let served =
                 gateway
                     .models
                     .find_routed(&caller, &model, request.options.routed.as_ref())?;
-            let stored = request.options.store;
             let grounds = knowledge::ground(
                 &gateway.knowledge,
                 &caller,
                 &ctx,
                 served,
-                wanted,
+                &wanted,
                 chat,
-                stored,
+                &mut request.options,
             );
             Some(Arc::new(Box::pin(grounds).await?))
         }

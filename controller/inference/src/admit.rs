@@ -8,14 +8,13 @@
 mod adapt;
 mod admitted;
 mod allowance;
+mod assemble;
 pub mod files;
 mod grammars;
 pub mod history;
 pub(crate) mod hosted;
 pub mod images;
-mod judge;
 mod references;
-mod screen;
 mod tokenize;
 mod trim;
 mod words;
@@ -41,6 +40,7 @@ use crate::reuse::{self, Identity, Reuse};
 use crate::screening::Screening;
 use crate::{Inference, variables};
 pub use admitted::{Admitted, Delivery, Held, Record, Work};
+pub(crate) use tokenize::message_bytes;
 pub use tokenize::prompt_bytes;
 use tokenize::{tokenize, truncate};
 
@@ -129,9 +129,6 @@ impl Inference {
                 &mut memory,
             )
             .await?;
-        let screening = screen::screen(self, &served, &mut query).await?;
-        let guarding =
-            judge::judge(self, Some(&served.text), &mut query, screening.as_ref()).await?;
         let images = images::Reader {
             inference: self,
             served: &served,
@@ -141,7 +138,8 @@ impl Inference {
         let seen = images
             .read(&mut query.prompt, &mut query.options, &mut memory)
             .await?;
-        let pending = history::recall(self, &served, &mut query, &mut memory).await?;
+        let (passed, pending) = assemble::assemble(self, &served, &mut query, &mut memory).await?;
+        let (screening, guarding) = (passed.screening, passed.guarding);
         variables::imply(&query.model, &mut query.options);
         fit_to_model(&served, &mut query.prompt, &mut query.options)?;
         if query.options.overflow == Overflow::TrimAll {
@@ -326,6 +324,7 @@ impl Inference {
             held: Held::new(memory),
             delivery,
             record,
+            _checked: passed.checked,
         }))
     }
 
@@ -425,6 +424,16 @@ fn fit_to_model(served: &Served, prompt: &mut Prompt, options: &mut Options) -> 
     chat.variables
         .extend(variables::settle(set, knows, thinks)?);
     Ok(())
+}
+
+/// Shortens a prompt of tokens if the client wants that, and refuses one that is still too long.
+pub(crate) fn fit_tokens(
+    tokens: &mut Vec<Token>,
+    options: &Options,
+    served: &Served,
+) -> Result<(), Error> {
+    *tokens = truncate(std::mem::take(tokens), options.truncation, served.context);
+    max_tokens(served.context, tokens.len(), None).map(drop)
 }
 
 /// The most memory that a turn can need for its prompt and all its choices.

@@ -1,12 +1,11 @@
 //! Asks a project's guard service for its verdict on a prompt or an answer.
 //!
-//! `contract` has what is sent and what comes back, and `prompt` collects the texts of a request.
-//! `admit::judge` and `answer::held` are the two steps of a turn. No verdict is remembered, so a guard also
+//! `contract` has what is sent and what comes back, and `copy` decodes and masks it for the guard.
+//! `gate` and `answer::held` are the two steps of a turn. No verdict is remembered, so a guard also
 //! sees what is cached, repeated or resumed.
 
 mod contract;
-mod moderation;
-mod prompt;
+mod copy;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,10 +27,11 @@ use crate::auth::Caller;
 use crate::budget::Budget;
 use crate::error::Error;
 use crate::permits::Permits;
-pub(crate) use contract::Content;
 use contract::Reply;
 pub use contract::Verdict;
-pub use moderation::Moderation;
+pub(crate) use contract::{Content, strings};
+use copy::Originals;
+pub(crate) use copy::Veil;
 
 /// What the category of a guard's hit begins with. No category of a word list has a colon.
 pub(crate) const CATEGORY: &str = "guard:";
@@ -64,20 +64,24 @@ pub struct Guarding {
     turn: TurnId,
     model: Option<String>,
     /// The verdict on its prompt.
-    verdict: Verdict,
+    pub(crate) verdict: Verdict,
 }
 
-impl Inference {
-    /// Begins to guard one request, if its project has a guard.
-    pub fn guarding(
-        &self,
+impl Guarding {
+    /// Begins to guard one request, if its project has a guard. Only the gate calls this.
+    pub(crate) fn new(
+        inference: &Inference,
         caller: &Caller,
         turn: TurnId,
         model: Option<&str>,
-    ) -> Option<Box<Guarding>> {
-        let guard = self.keys.config().guard_of(&caller.project.id)?.clone();
-        Some(Box::new(Guarding {
-            guards: self.guards.clone(),
+    ) -> Option<Box<Self>> {
+        let guard = inference
+            .keys
+            .config()
+            .guard_of(&caller.project.id)?
+            .clone();
+        Some(Box::new(Self {
+            guards: inference.guards.clone(),
             guard,
             tenant: caller.tenant.clone(),
             project: caller.project.id.clone(),
@@ -86,38 +90,6 @@ impl Inference {
             model: model.map(str::to_owned),
             verdict: Verdict::Passed,
         }))
-    }
-}
-
-impl Guarding {
-    /// Checks and changes inputs that are no turn's prompt. A block is an error.
-    pub async fn inputs(&mut self, texts: Vec<&mut String>) -> Result<(), Error> {
-        self.verdict = self.check(Side::Input, &mut Content::of(texts)).await?;
-        self.blocked().map_or(Ok(()), Err)
-    }
-
-    /// Checks and changes parts of a prompt that are sent back with the answer. A block replaces them all.
-    pub async fn quotations(&self, texts: Vec<&mut String>) -> Result<(), Error> {
-        let side = match self.guard.checks_answers {
-            true => Side::Output,
-            false => Side::Input,
-        };
-        let mut content = Content::of(texts);
-        if let Verdict::Blocked { .. } = self.check(side, &mut content).await? {
-            for text in content.texts {
-                *text = "*".to_owned();
-            }
-        }
-        Ok(())
-    }
-
-    /// Keeps the verdict of an earlier check of the same prompt, if this one has found nothing more.
-    pub(crate) fn follow(&mut self, earlier: &Self) {
-        if matches!(self.verdict, Verdict::Passed | Verdict::Flagged)
-            && earlier.verdict != Verdict::Passed
-        {
-            self.verdict = earlier.verdict.clone();
-        }
     }
 
     /// The error of a request whose prompt is blocked.
@@ -165,12 +137,41 @@ impl Guarding {
         })
     }
 
-    /// Gets a verdict, and makes the changes that the guard wants. Cancellation-safe.
+    /// Gets a verdict, and makes the changes that the guard wants. After an error or a cancellation, the content
+    /// must not be used.
     pub(crate) async fn check(
         &self,
         side: Side,
+        veil: Option<Veil>,
         content: &mut Content<'_>,
     ) -> Result<Verdict, Error> {
+        let bytes = content.bytes();
+        let taken = at_length(bytes, || {
+            // The gate has done this for a prompt.
+            if side == Side::Output {
+                content
+                    .strings()
+                    .iter()
+                    .try_for_each(|text| filter::check_depth(text))?;
+            }
+            Ok::<_, filter::TooDeep>(Originals::take(content, veil))
+        });
+        let originals = match taken {
+            Ok(originals) => originals,
+            Err(error) => {
+                return Ok(Verdict::Blocked {
+                    reason: error.to_string(),
+                });
+            }
+        };
+        let verdict = self.check_copy(side, content).await?;
+        at_length(bytes, || {
+            originals.put_back(content, verdict == Verdict::Changed)
+        });
+        Ok(verdict)
+    }
+
+    async fn check_copy(&self, side: Side, content: &mut Content<'_>) -> Result<Verdict, Error> {
         let bytes = content.bytes();
         if bytes == 0 {
             return Ok(Verdict::Passed);
@@ -238,8 +239,11 @@ impl Guards {
     pub async fn trial(&self, service: &str, text: &mut String) -> anyhow::Result<Verdict> {
         let envelope = contract::envelope(Side::Input, TurnId::random(wall_ms()));
         let mut content = Content::of(vec![text]);
+        let originals = Originals::take(&mut content, None);
         let reply = self.ask(service, None, envelope, &content).await?;
-        reply.apply(&mut content)
+        let verdict = reply.apply(&mut content)?;
+        originals.put_back(&mut content, verdict == Verdict::Changed);
+        Ok(verdict)
     }
 
     async fn ask(

@@ -6,7 +6,7 @@ use izar_cluster::agents::Agents;
 use izar_cluster::audit::Audit;
 use izar_cluster::metrics::Metrics;
 use izar_cluster::sites::Sites;
-use izar_common::id::{KeyId, ProjectId};
+use izar_common::id::KeyId;
 use izar_common::seal::Pepper;
 use izar_config::limits::Limits;
 use izar_consensus::raft::Raft;
@@ -18,7 +18,6 @@ use crate::adapters::Adapters;
 use crate::budget::Budget;
 use crate::cache::Cache;
 use crate::contexts::Contexts;
-use crate::error::Error;
 use crate::guards::Guards;
 use crate::items::Items;
 use crate::keys::Keys;
@@ -27,7 +26,6 @@ use crate::permits::Permits;
 use crate::provisional::Provisional;
 use crate::queues::Queues;
 use crate::quota::Quotas;
-use crate::screening::Screening;
 use crate::texts::Texts;
 use crate::turns::Turns;
 use crate::{decoded, screening};
@@ -71,10 +69,5 @@ impl Inference {
             () = self.queues.clone().run() => {}
             () = decoded::sweep(&self) => {}
         }
-    }
-
-    /// Begins to apply a project's word list to one request, if it has a list.
-    pub async fn screening(&self, project: &ProjectId) -> Result<Option<Screening>, Error> {
-        self.word_lists.begin(&self.keys.config(), project).await
     }
 }

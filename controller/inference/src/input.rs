@@ -5,7 +5,8 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use izar_common::chat::{Conversation, Grammar, Message, Token, ToolChoice};
-use izar_common::id::{ContextId, ItemId, TurnId};
+use izar_common::id::{ContextId, Hash, ItemId, TurnId};
+use izar_state::filter::Findings;
 use izar_text::reply::Kind;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -112,6 +113,8 @@ pub struct Options {
     pub tool_paths: HashMap<String, String>,
     /// What has been left out of the request so far.
     pub omitted: Omitted,
+    /// What a word list, by its version, has found in each passage that was withheld. No dialect sets it.
+    pub withheld: Vec<(Hash, Findings)>,
     pub attached: Attached,
     /// The text after the answer, for a model that fills in the middle. Usually empty.
     pub suffix: String,
@@ -160,7 +163,7 @@ pub struct Options {
     pub routed: Option<Routed>,
     /// The request is stored and acknowledged, and its answer is fetched later.
     pub background: bool,
-    /// Izar itself has a scanned page read. The guard sees that text when a passage enters a prompt.
+    /// Izar itself has a scanned page read. The gate checks that text when a passage enters a prompt.
     pub reads_document: bool,
     /// Set if the prompt gets passages from knowledge bases.
     pub retrieval: Option<Retrieval>,
@@ -190,6 +193,7 @@ impl Default for Options {
             schema_field: "function.parameters",
             tool_paths: HashMap::new(),
             omitted: Omitted::default(),
+            withheld: Vec::new(),
             attached: Attached::default(),
             suffix: String::new(),
             budget: None,

@@ -11,6 +11,7 @@ use crate::admit::inputs::{self, Cut, Inputs};
 use crate::auth::Caller;
 use crate::error::Error;
 use crate::evidence::Asked;
+use crate::gate::Purpose;
 use crate::input::Prompt;
 use crate::models::Wanted;
 use crate::request_context::RequestContext;
@@ -55,7 +56,13 @@ impl Inference {
             dimensions: None,
         };
         let admitted = self
-            .admit_unguarded(ctx.next_turn(), caller.clone(), inputs, asked)
+            .admit_vectors(
+                Purpose::Indexing,
+                ctx.next_turn(),
+                caller.clone(),
+                inputs,
+                asked,
+            )
             .await?;
         Ok(self.answer(admitted).await?.choices.remove(0).vectors)
     }

@@ -26,6 +26,7 @@ mod decoded;
 pub mod end_user;
 pub mod error;
 pub mod evidence;
+pub mod gate;
 pub mod generation;
 pub mod guards;
 mod handle;

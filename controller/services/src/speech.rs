@@ -22,6 +22,7 @@ use izar_inference::auth::Caller;
 use izar_inference::budget::Budget;
 use izar_inference::error::Error;
 use izar_inference::evidence::Asked;
+use izar_inference::gate::{Checked, Purpose};
 use izar_inference::memory::{self, Charge};
 use izar_inference::models::{self, Models, Served, Wanted};
 use izar_inference::request_context::RequestContext;
@@ -72,6 +73,7 @@ pub struct Transcription {
     caller: Caller,
     ctx: RequestContext,
     asked: Asked,
+    checked: Checked,
     served: Served,
     /// Two bytes for each sample.
     sound: Vec<u8>,
@@ -160,9 +162,11 @@ impl Transcription {
         };
         let mut hint = recording.hint.to_owned();
         let model = Some(recording.model);
-        if let Some(mut guarding) = transcriber.inference.guarding(&caller, ctx.turn, model) {
-            guarding.inputs(vec![&mut hint]).await?;
-        }
+        let gate = transcriber
+            .inference
+            .gate(&caller, ctx.turn, model, Purpose::Transcription)
+            .await?;
+        let checked = gate.texts("prompt", vec![&mut hint]).await?;
         let recording = Recording {
             hint: &hint,
             ..recording
@@ -183,6 +187,7 @@ impl Transcription {
             caller,
             ctx,
             asked,
+            checked,
             served,
             sound,
             memory,
@@ -325,6 +330,7 @@ impl Transcription {
             task,
             self.asked.clone(),
             memory,
+            self.checked,
         );
         admitted.work.prompt = self.prompt.clone();
         admitted.work.sampling.temperature = temperature;

@@ -6,7 +6,6 @@
 
 pub mod dataset;
 pub mod plan;
-pub mod screen;
 pub mod slots;
 
 use std::sync::Arc;
@@ -22,6 +21,7 @@ use izar_inference::aside::aside;
 use izar_inference::auth::Caller;
 use izar_inference::budget::Budget;
 use izar_inference::error::Error;
+use izar_inference::gate::{FileScreen, Screened};
 use izar_inference::items::Items;
 use izar_inference::keys::Keys;
 use izar_inference::mandate::Mandate;
@@ -34,7 +34,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use plan::Plan;
-use screen::{FileScreen, Screened};
 use slots::Slots;
 
 /// The most steps of a job. Their losses must fit into a label.
@@ -154,11 +153,7 @@ impl Tuning {
 
     /// Begins to apply a project's word list to a training file, if it has a list.
     pub async fn screen(&self, project: &ProjectId) -> Result<Option<FileScreen>, Error> {
-        Ok(self
-            .inference
-            .screening(project)
-            .await?
-            .map(FileScreen::new))
+        self.inference.training_gate(project).await
     }
 
     /// Checks that the caller's tenant may queue another job.

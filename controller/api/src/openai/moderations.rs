@@ -11,7 +11,7 @@ use izar_gateway::body;
 use izar_gateway::request::Taken;
 use izar_inference::Inference;
 use izar_inference::error::Error;
-use izar_inference::guards::Moderation;
+use izar_inference::gate::Moderation;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;

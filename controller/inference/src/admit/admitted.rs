@@ -20,6 +20,7 @@ use crate::contexts::Pending;
 use crate::cursor::{Cursor, Seal};
 use crate::error::Error;
 use crate::evidence::Asked;
+use crate::gate::Checked;
 use crate::generation::Echo;
 use crate::guards::Guarding;
 use crate::memory::Charge;
@@ -43,6 +44,7 @@ pub struct Admitted {
     pub held: Held,
     pub delivery: Delivery,
     pub record: Record,
+    pub(super) _checked: Checked,
 }
 
 /// What workers get.
@@ -95,7 +97,7 @@ pub struct Delivery {
     /// The answer may have only one tool call.
     pub(crate) single_call: bool,
     /// Set if its project has a word list.
-    pub screening: Option<Screening>,
+    pub(crate) screening: Option<Screening>,
     /// Set if its project has a guard.
     pub(crate) guarding: Option<Box<Guarding>>,
     /// Set if it uses the answer cache.
@@ -127,6 +129,7 @@ impl Admitted {
         task: Task,
         asked: Asked,
         memory: Charge,
+        checked: Checked,
     ) -> Box<Self> {
         Box::new(Self {
             ctx,
@@ -167,6 +170,7 @@ impl Admitted {
                 cache_seed: None,
                 pending: None,
             },
+            _checked: checked,
         })
     }
 

@@ -15,12 +15,13 @@ use izar_state::conversations::{Exchange, Link};
 use izar_state::turns::Outcome;
 
 use super::images::{self, attachments, pixel_bytes};
-use super::tokenize::chat_bytes;
+use super::tokenize::{chat_bytes, message_bytes};
 use super::{Query, trim};
 use crate::Inference;
 use crate::auth::Caller;
 use crate::contexts::{Past, Pending};
 use crate::error::Error;
+use crate::gate::Checked;
 use crate::input::{Overflow, Prompt, Store};
 use crate::memory::Charge;
 use crate::models::Served;
@@ -37,53 +38,122 @@ enum System {
     Latest,
 }
 
-/// Completes the prompt of a turn, and returns what will be stored.
-pub async fn recall(
-    inference: &Inference,
-    served: &Served,
-    query: &mut Query,
-    memory: &mut Charge,
-) -> Result<Option<Pending>, Error> {
-    let (Some(store), Prompt::Chat(own)) = (query.options.store, &query.prompt) else {
-        return Ok(None);
-    };
-    let bytes = chat_bytes(own) + query.options.repeated.len();
-    let (link, earlier) = find(inference, query, store, bytes).await?;
-    if link.is_some() {
-        if bytes > TURN_BYTES {
-            let message = "a stored turn is limited to 1 MiB; shorten it";
-            return Err(Error::invalid(query.prompt_field, message));
-        }
-        memory.grow(bytes + file_bytes(inference, &own.messages)?)?;
-    }
-    let pending = link.map(|link| Pending {
-        link,
-        messages: own.messages.clone(),
-        head: None,
-        is_entry: matches!(store, Store::Conversation(_)),
-    });
+/// The stored turns before a request, from when they are read until they have passed the gate.
+pub(crate) struct History {
+    /// Set if the turn is stored.
+    link: Option<Link>,
+    past: Vec<Past>,
+    /// This many of the oldest turns are known not to fit.
+    skipped: usize,
+    /// What is stored of the request, if not the messages of its prompt.
+    kept: Option<Vec<Message>>,
+    _memory: Charge,
+}
 
-    let mut reading = memory.another();
-    let mut past = inference.contexts.read(&earlier, &mut reading).await?;
-    if served.text.vision().is_none() && served.hosted.is_none() {
-        for message in past.iter_mut().flat_map(|past| &mut past.messages) {
-            images::omit_all(served, message, &mut query.options.omitted);
+impl History {
+    /// Returns `None` for a request that has nothing to do with stored conversations.
+    pub(super) async fn recall(
+        inference: &Inference,
+        served: &Served,
+        query: &mut Query,
+        memory: &Charge,
+    ) -> Result<Option<Self>, Error> {
+        let (Some(store), Prompt::Chat(own)) = (query.options.store, &query.prompt) else {
+            return Ok(None);
+        };
+        let bytes = chat_bytes(own) + query.options.repeated.len();
+        let (link, earlier) = find(inference, query, store, bytes).await?;
+
+        let mut reading = memory.another();
+        let mut past = inference.contexts.read(&earlier, &mut reading).await?;
+        if served.text.vision().is_none() && served.hosted.is_none() {
+            for message in past.iter_mut().flat_map(|past| &mut past.messages) {
+                images::omit_all(served, message, &mut query.options.omitted);
+            }
         }
-    }
-    if !past.is_empty() || !query.options.references.is_empty() {
-        check_results(&past, &own.messages, query.prompt_field)?;
-    }
-    if !past.is_empty() {
-        let (chat, skipped) = fit(inference, served, query, &past, own, memory).await?;
-        if skipped > 0 {
-            query.options.omitted.add("stored_turns", "truncated");
+        if !past.is_empty() || !query.options.references.is_empty() {
+            check_results(&past, &own.messages, query.prompt_field)?;
         }
-        memory.grow(pixel_bytes(&chat.images) - pixel_bytes(&own.images))?;
-        query.prompt = Prompt::Chat(chat);
-    } else if let Prompt::Chat(own) = &mut query.prompt {
-        instruct(&mut own.messages, &query.options.instructions);
+        Ok(Some(Self {
+            link,
+            past,
+            skipped: 0,
+            kept: None,
+            _memory: reading,
+        }))
     }
-    Ok(pending)
+
+    /// Leaves out the turns that do not fit even before they are masked.
+    pub(super) async fn shorten(
+        &mut self,
+        inference: &Inference,
+        served: &Served,
+        query: &Query,
+        memory: &Charge,
+    ) -> Result<(), Error> {
+        if let (Prompt::Chat(own), false) = (&query.prompt, self.past.is_empty()) {
+            self.skipped = fit(inference, served, query, self, own, memory).await?.1;
+        }
+        Ok(())
+    }
+
+    /// All stored messages that the prompt may get.
+    pub fn messages(&mut self) -> Vec<&mut Message> {
+        let (skipped, rest) = self.past.split_at_mut(self.skipped);
+        let skipped = skipped.iter_mut().flat_map(|past| &mut past.messages);
+        let rest = rest.iter_mut().flat_map(|past| &mut past.messages);
+        skipped
+            .filter(|one| one.role == Role::System)
+            .chain(rest)
+            .collect()
+    }
+
+    pub fn store_instead(&mut self, messages: Vec<Message>) {
+        self.kept = Some(messages);
+    }
+
+    /// Completes the prompt, and returns what will be stored.
+    pub(super) async fn complete(
+        mut self,
+        inference: &Inference,
+        served: &Served,
+        query: &mut Query,
+        memory: &mut Charge,
+        _: Checked,
+    ) -> Result<Option<Pending>, Error> {
+        let Prompt::Chat(own) = &query.prompt else {
+            unreachable!("only a chat has a history");
+        };
+        if self.link.is_some() {
+            let size = |messages: &[Message]| messages.iter().map(message_bytes).sum::<usize>();
+            let kept = self.kept.as_ref().unwrap_or(&own.messages);
+            let bytes =
+                chat_bytes(own) - size(&own.messages) + size(kept) + query.options.repeated.len();
+            if bytes > TURN_BYTES {
+                let message = "a stored turn is limited to 1 MiB; shorten it";
+                return Err(Error::invalid(query.prompt_field, message));
+            }
+            memory.grow(bytes + file_bytes(inference, kept)?)?;
+        }
+        let pending = self.link.map(|link| Pending {
+            link,
+            messages: self.kept.take().unwrap_or_else(|| own.messages.clone()),
+            head: None,
+            is_entry: matches!(query.options.store, Some(Store::Conversation(_))),
+        });
+
+        if !self.past.is_empty() {
+            let (chat, skipped) = fit(inference, served, query, &self, own, memory).await?;
+            if skipped > 0 {
+                query.options.omitted.add("stored_turns", "truncated");
+            }
+            memory.grow(pixel_bytes(&chat.images) - pixel_bytes(&own.images))?;
+            query.prompt = Prompt::Chat(chat);
+        } else if let Prompt::Chat(own) = &mut query.prompt {
+            instruct(&mut own.messages, &query.options.instructions);
+        }
+        Ok(pending)
+    }
 }
 
 /// The messages of the last `count` stored turns that a turn follows, oldest first.
@@ -300,10 +370,11 @@ async fn fit(
     inference: &Inference,
     served: &Served,
     query: &Query,
-    past: &[Past],
+    history: &History,
     own: &Conversation,
     memory: &Charge,
 ) -> Result<(Conversation, usize), Error> {
+    let past = &history.past[..];
     let room = trim::room(served, query);
     let system = match query.options.store {
         Some(Store::Branch { .. } | Store::Conversation(_)) => System::All,
@@ -334,7 +405,7 @@ async fn fit(
     let (needed, mut copies) = (past.len() - cuts[cuts.len() - 1], memory.another());
     let earlier = Box::pin(reader.read_past(past, needed, &own.images, room, &mut copies)).await?;
     let first = past.len() - earlier.len();
-    cuts.retain(|cut| *cut >= first);
+    cuts.retain(|cut| *cut >= first.max(history.skipped));
 
     let candidate = |cut: usize| {
         let mut messages = join(past, cuts[cut], &own.messages, system);

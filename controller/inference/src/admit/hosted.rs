@@ -4,7 +4,6 @@
 //! make a request fit. `answer::hosted` sends the body once the turn is on record.
 
 mod limits;
-mod screen;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,13 +15,16 @@ use izar_common::image::Source;
 use izar_hosted::Model;
 use izar_hosted::body::{Body, Chat, Format};
 use izar_state::access::controls::Guard;
+use izar_state::filter::Pseudonyms;
 use izar_state::items::Kind;
+use serde_json::Value;
 
 use super::images::{self, attachments};
 use super::tokenize::chat_bytes;
-use super::{Admitted, Query, allowance, files, history, judge, references, sampling};
+use super::{Admitted, Query, allowance, assemble, files, references, sampling};
 use crate::aside::at_length;
 use crate::error::Error;
+use crate::gate::Checked;
 use crate::input::{Options, Prompt, Reasoning};
 use crate::memory::{self, Charge};
 use crate::models::Served;
@@ -40,6 +42,9 @@ pub struct Outgoing {
     pub guard: Option<Guard>,
     /// The names of the tools that the answer may call.
     pub tools: Vec<String>,
+    /// Set if the body has placeholders. They exist only here.
+    pub pseudonyms: Option<Arc<Pseudonyms>>,
+    _checked: Checked,
 }
 
 pub(super) async fn admit(
@@ -63,27 +68,7 @@ pub(super) async fn admit(
         .open(&query.caller.tenant, &query.caller.key.id);
     let sources = read_own(inference, &mut query, &mut memory).await?;
 
-    // The request's own messages are stored as the list and the guard leave them.
-    let mut screening = super::screen::screen(inference, &served, &mut query).await?;
-    if let Some(screening) = &mut screening {
-        screen::definitions(screening, chat(&mut query.prompt), &mut query.options)?;
-    }
-    let mut guarding = judge::judge(inference, None, &mut query, screening.as_ref()).await?;
-    let own = screen::spoken(chat(&mut query.prompt));
-    let pending = history::recall(inference, &served, &mut query, &mut memory).await?;
-    // Earlier turns may be older than the list and the guard.
-    if limits::has_history(&query.options)
-        && guarding.as_ref().is_none_or(|it| it.blocked().is_none())
-    {
-        if let Some(screening) = &mut screening {
-            screen::history(screening, chat(&mut query.prompt), own)?;
-        }
-        let earlier = guarding;
-        guarding = judge::judge(inference, None, &mut query, screening.as_ref()).await?;
-        if let (Some(guarding), Some(earlier)) = (&mut guarding, &earlier) {
-            guarding.follow(earlier);
-        }
-    }
+    let (passed, pending) = assemble::assemble(inference, &served, &mut query, &mut memory).await?;
     let image_digests = load_images(inference, &model, &mut query, &mut memory).await?;
 
     variables::imply(&query.model, &mut query.options);
@@ -105,6 +90,8 @@ pub(super) async fn admit(
         guard: config.guard_of(&query.caller.project.id).cloned(),
         model,
         documents,
+        pseudonyms: passed.pseudonyms,
+        _checked: passed.checked,
     };
 
     let Query {
@@ -122,6 +109,7 @@ pub(super) async fn admit(
         Task::answer(None, Vec::new()),
         asked,
         memory,
+        passed.checked,
     );
     admitted.claim = claim;
     admitted.work.sampling = sampling(
@@ -140,8 +128,8 @@ pub(super) async fn admit(
     delivery.hides_reasoning = options.reasoning == Reasoning::Hidden;
     delivery.single_call = !options.parallel_calls;
     delivery.omitted = options.omitted;
-    delivery.screening = screening;
-    delivery.guarding = guarding;
+    delivery.screening = passed.screening;
+    delivery.guarding = passed.guarding;
     record.sources = sources;
     record.image_digests = image_digests;
     record.pending = pending;
@@ -228,7 +216,7 @@ fn write(
         tool_choice: &options.tool_choice,
         parallel_calls: options.parallel_calls,
         format: match &options.grammar {
-            Some(Grammar::JsonSchema(text)) => Some(Format::JsonSchema(screen::schema(text)?)),
+            Some(Grammar::JsonSchema(text)) => Some(Format::JsonSchema(schema(text)?)),
             other => other.as_ref().map(|_| Format::JsonObject),
         },
         stops: &options.stops,
@@ -246,6 +234,15 @@ fn write(
     let bytes = chat_bytes(conversation) + files.sum::<usize>();
     memory.grow(memory::TURN_BYTES + memory::BODY_COPIES * bytes)?;
     Ok(at_length(bytes, || Body::new(model, &chat)))
+}
+
+fn schema(text: &str) -> Result<Value, Error> {
+    serde_json::from_str(text).map_err(|error| {
+        Error::invalid(
+            "response_format",
+            format!("the schema is not JSON: {error}"),
+        )
+    })
 }
 
 /// The least of what the client, the settings and the quota allow.

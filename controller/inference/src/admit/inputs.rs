@@ -7,11 +7,11 @@ use izar_common::chat::{self, Task, Token};
 use izar_text::{Prompts, Query};
 
 use super::Admitted;
-use super::judge::judge_inputs;
 use super::tokenize::{INLINE_BYTES, prompt_bytes};
 use crate::auth::Caller;
 use crate::error::Error;
 use crate::evidence::Asked;
+use crate::gate::Purpose;
 use crate::input::Prompt;
 use crate::models::{self, Served, Wanted};
 use crate::omitted::Omitted;
@@ -94,22 +94,17 @@ impl Inference {
         &self,
         ctx: RequestContext,
         caller: Caller,
-        mut inputs: Inputs,
+        inputs: Inputs,
         asked: Asked,
     ) -> Result<Box<Admitted>, Error> {
-        let mut guarding = self.guarding(&caller, ctx.turn, Some(&inputs.model));
-        if let Some(guarding) = &mut guarding {
-            let served = self.models.find(&caller, &inputs.model)?;
-            Box::pin(judge_inputs(guarding, &served.text, &mut inputs)).await?;
-        }
-        let mut admitted = self.admit_unguarded(ctx, caller, inputs, asked).await?;
-        admitted.delivery.guarding = guarding;
-        Ok(admitted)
+        self.admit_vectors(Purpose::Vectors, ctx, caller, inputs, asked)
+            .await
     }
 
-    /// Checks a request for vectors, step by step. Knowledge bases ask the guard by themselves.
-    pub(crate) async fn admit_unguarded(
+    /// Checks a request for vectors, step by step.
+    pub(crate) async fn admit_vectors(
         &self,
+        purpose: Purpose,
         ctx: RequestContext,
         caller: Caller,
         mut inputs: Inputs,
@@ -132,6 +127,11 @@ impl Inference {
         if served.truncates_inputs {
             inputs.cut.get_or_insert(Cut::Noted);
         }
+
+        let gate = self
+            .gate(&caller, ctx.turn, Some(&inputs.model), purpose)
+            .await?;
+        let passed = gate.inputs(&mut inputs, &served.text).await?;
 
         let mut memory = self.budget.open(&caller.tenant, key);
         let bytes = bytes_to_encode(&served, &inputs)?;
@@ -156,7 +156,9 @@ impl Inference {
             lengths,
             delivered: 0,
         });
-        let mut admitted = Admitted::plain(ctx, caller, served, task, asked, memory);
+        let mut admitted =
+            Admitted::plain(ctx, caller, served, task, asked, memory, passed.checked);
+        admitted.delivery.guarding = passed.guarding;
         admitted.work.prompt = prompt;
         admitted.delivery.omitted = omitted;
         Ok(admitted)

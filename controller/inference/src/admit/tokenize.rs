@@ -83,7 +83,7 @@ pub(crate) fn chat_bytes(chat: &Conversation) -> usize {
     messages.chain(tools).sum()
 }
 
-fn message_bytes(message: &Message) -> usize {
+pub(crate) fn message_bytes(message: &Message) -> usize {
     let reasoning = message.reasoning.as_ref().map_or(0, String::len);
     let calls = message
         .calls

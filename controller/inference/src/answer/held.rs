@@ -187,7 +187,7 @@ async fn judge(
     for (choice, calls) in choices.iter_mut().zip(&mut calls) {
         content.add([&mut choice.reasoning, &mut choice.text], calls);
     }
-    let verdict = guarding.check(Side::Output, &mut content).await?;
+    let verdict = guarding.check(Side::Output, None, &mut content).await?;
 
     for (choice, calls) in choices.iter_mut().zip(calls) {
         if let Verdict::Blocked { .. } = verdict {

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::client::Client;
 use super::outcome::{Ended, Totals};
+use super::restore::Restoring;
 use crate::Inference;
 use crate::admit::Admitted;
 use crate::admit::hosted::{Outgoing, check_access};
@@ -34,6 +35,7 @@ struct Relay<'a> {
     request: &'a Admitted,
     outgoing: &'a Outgoing,
     listed: &'a Listed,
+    restoring: Option<Restoring>,
     guard: Option<Guard>,
     answered: Answered,
     pieces: Pieces,
@@ -59,10 +61,15 @@ pub async fn relay(
     if let Err(error) = check_current(inference, request, outgoing).await {
         return (error.into(), Totals::default());
     }
+    let pseudonyms = outgoing
+        .pseudonyms
+        .as_ref()
+        .zip(request.delivery.screening.as_ref());
     let mut relay = Relay {
         request,
         outgoing,
         listed,
+        restoring: pseudonyms.map(|(all, screening)| Restoring::new(all, screening.syntax)),
         guard: request.delivery.screening.as_ref().and_then(Guard::new),
         answered: Answered::new(&request.caller),
         pieces: Pieces::default(),
@@ -134,7 +141,7 @@ impl Relay<'_> {
         update: Result<Update, izar_hosted::Error>,
         client: &mut Client,
     ) -> Result<(), Ended> {
-        let update = update.map_err(|error| self.explain(error))?;
+        let mut update = update.map_err(|error| self.explain(error))?;
         self.bytes += update.bytes;
         if self.bytes > TOKEN_BYTES * self.request.work.sampling.max_tokens as usize {
             return Err(self.explain(events::Error::TooLarge.into()).into());
@@ -154,6 +161,17 @@ impl Relay<'_> {
         };
         if update.pieces.iter().any(is_unknown) {
             return Err(self.explain(events::Error::UnknownTool.into()).into());
+        }
+        if let Some(restoring) = &mut self.restoring {
+            let size = |pieces: &[(Kind, String)]| {
+                pieces.iter().map(|(_, text)| text.len()).sum::<usize>()
+            };
+            let before = size(&update.pieces);
+            update.pieces = restoring.update(update.pieces, update.end.is_some());
+            let added = size(&update.pieces).saturating_sub(before);
+            self.memory
+                .grow(memory::BODY_COPIES * added)
+                .map_err(Error::from)?;
         }
         let is_filtered = update.end == Some(events::End::Filtered);
         let step = self.step(update);

@@ -21,12 +21,13 @@ use serde::{Deserialize, Serialize};
 use super::{Contexts, Pieces, Stored};
 use crate::Inference;
 use crate::admit::history::TURN_BYTES;
-use crate::admit::{files, images, prompt_bytes};
+use crate::admit::{files, images, message_bytes};
 use crate::answer::record;
 use crate::auth::Caller;
 use crate::error::Error;
 use crate::evidence::{self, Asked};
-use crate::input::{Options, Prompt};
+use crate::gate::{Checked, Purpose};
+use crate::input::Options;
 use crate::memory::Charge;
 use crate::request_context::RequestContext;
 use crate::screening::Screening;
@@ -53,6 +54,18 @@ pub struct Addition {
     /// What the dialect has noted about the messages.
     pub options: Options,
     pub entry: Entry,
+}
+
+impl Addition {
+    fn take(&mut self, _: Checked) -> Stored {
+        Stored {
+            messages: std::mem::take(&mut self.messages),
+            answer: Pieces::default(),
+            receipt: None,
+            images: Vec::new(),
+            entry: Some(std::mem::take(&mut self.entry)),
+        }
+    }
 }
 
 impl Contexts {
@@ -106,26 +119,19 @@ impl Inference {
         };
 
         let mut memory = self.budget.open(&caller.tenant, &caller.key.id);
+        let (found, checked) = self
+            .check_entry(caller, ctx.turn, addition, &mut memory)
+            .await?;
         let mut details = Details {
             address: ctx.address.map(|address| address.to_canonical()),
             route: ctx.label.route.to_owned(),
             request_digest: Some(asked.digest),
-            ..self.check_entry(caller, addition, &mut memory).await?
+            ..found
         };
-        if let Some(mut guarding) = self.guarding(caller, ctx.turn, None) {
-            guarding.entry(&mut addition.messages).await?;
-            guarding.record(&mut details);
-        }
         if let Some(user) = self.user_digest(caller, ctx.user) {
             user.add_to(&mut details.parameters);
         }
-        let stored = Stored {
-            messages: std::mem::take(&mut addition.messages),
-            answer: Pieces::default(),
-            receipt: None,
-            images: Vec::new(),
-            entry: Some(std::mem::take(&mut addition.entry)),
-        };
+        let stored = addition.take(checked);
         let sealed = self
             .texts
             .seal(&caller.tenant, TextId::exchange(ctx.turn), &stored)
@@ -142,13 +148,14 @@ impl Inference {
         Ok(stored)
     }
 
-    /// Reads the files of an entry, and applies the word list. Returns what its record says about both.
+    /// Reads the files of an entry, and takes it through the gate. Returns what its record says about both.
     async fn check_entry(
         &self,
         caller: &Caller,
+        turn: TurnId,
         addition: &mut Addition,
         memory: &mut Charge,
-    ) -> Result<Details, Error> {
+    ) -> Result<(Details, Checked), Error> {
         let Addition {
             messages, options, ..
         } = addition;
@@ -168,30 +175,23 @@ impl Inference {
                 "an image needs a model; send it as `input` of a response in this conversation";
             return Err(Error::unsupported(&image.field, detail));
         }
-        if prompt_bytes(&Prompt::Chat(messages.clone().into())) > TURN_BYTES {
-            return Err(Error::invalid(
-                FIELD,
-                "`items`: a stored turn is limited to 1 MiB; shorten it",
-            ));
-        }
+        check_size(messages)?;
+        let gate = self.gate(caller, turn, None, Purpose::Entry).await?;
+        let passed = gate.entry(FIELD, messages).await?;
+        // A label can be longer than its number.
+        check_size(messages)?;
 
-        let mut screening = self.screening(&caller.project.id).await?;
-        if let Some(screening) = &mut screening {
-            messages
-                .iter_mut()
-                .for_each(|message| screening.message(message));
-            if let Some(stop) = screening.stop() {
-                return Err(Error::Blocked {
-                    category: stop.name.clone(),
-                });
-            }
-        }
-        Ok(Details {
+        let screening = passed.screening.as_ref();
+        let mut details = Details {
             sources: sources.into_iter().collect(),
-            filter: screening.as_ref().map(|screening| screening.version),
-            hits: screening.as_ref().map(Screening::hits).unwrap_or_default(),
+            filter: screening.map(|screening| screening.version),
+            hits: screening.map(Screening::hits).unwrap_or_default(),
             ..Details::default()
-        })
+        };
+        if let Some(guarding) = &passed.guarding {
+            guarding.record(&mut details);
+        }
+        Ok((details, passed.checked))
     }
 
     fn entry_opening(
@@ -269,6 +269,16 @@ impl Inference {
         open.inference = None;
         Ok(())
     }
+}
+
+fn check_size(messages: &[Message]) -> Result<(), Error> {
+    if messages.iter().map(message_bytes).sum::<usize>() > TURN_BYTES {
+        return Err(Error::invalid(
+            FIELD,
+            "`items`: a stored turn is limited to 1 MiB; shorten it",
+        ));
+    }
+    Ok(())
 }
 
 /// Closes a turn that may be open when its request fails, or its client leaves.

@@ -27,9 +27,9 @@ const ITEM_BYTES: usize = 128;
 #[derive(Default)]
 pub struct Content<'a> {
     /// None is empty.
-    pub(super) texts: Vec<&'a mut String>,
+    pub texts: Vec<&'a mut String>,
     calls: Vec<&'a mut ToolCall>,
-    pub(super) tools: Option<&'a mut Vec<Tool>>,
+    pub tools: Option<&'a mut Vec<Tool>>,
     messages: Vec<Row<'a>>,
 }
 
@@ -90,7 +90,7 @@ impl<'a> Content<'a> {
         self.calls.extend(calls);
     }
 
-    pub(super) fn add_message(
+    pub fn add_message(
         &mut self,
         role: Role,
         call_id: Option<&'a str>,
@@ -105,6 +105,15 @@ impl<'a> Content<'a> {
             texts: first_text..self.texts.len(),
             calls: first_call..self.calls.len(),
         });
+    }
+
+    /// Its texts, and the names and arguments of its calls.
+    pub(super) fn strings(&mut self) -> Vec<&mut String> {
+        let texts = self.texts.iter_mut().map(|text| &mut **text);
+        let calls = self.calls.iter_mut();
+        texts
+            .chain(calls.flat_map(|call| [&mut call.name, &mut call.arguments]))
+            .collect()
     }
 
     /// About how much memory a copy takes; 0 if there is nothing to check.

@@ -6,12 +6,12 @@ use izar_common::chat::{Conversation, Message, Role};
 use izar_inference::admit::history;
 use izar_inference::auth::Caller;
 use izar_inference::error::Error;
-use izar_inference::input::{Retrieval, Store};
+use izar_inference::gate::{Gate, Purpose, Reach};
+use izar_inference::input::{Options, Retrieval};
 use izar_inference::models::Served;
 use izar_inference::output::{Grounds, Source};
 use izar_inference::parts::{self, prepend};
 use izar_inference::request_context::RequestContext;
-use izar_inference::screening::Screening;
 use serde_json::Value;
 
 use super::follow_up::QUESTIONS;
@@ -20,14 +20,11 @@ use super::{Knowledge, failed, search};
 
 const INSTRUCTION: &str = "Answer from the sources above, in the language of the question. Cite a source by its number, like [1]. If the sources do not have the answer, say so.\n\nQuestion: ";
 
-/// How much of an earlier question the word list checks. A search uses less.
-const EARLIER_BYTES: usize = 4 << 10;
-
 /// Searches for the user's last message, with the subject of the earlier ones, and adds as many passages to it as
-/// fit into half of the model's context. `stored` names the conversation that the request continues.
+/// fit into half of the model's context.
 ///
-/// The result is shown and stored, so the project's word list and guard apply to it. The message keeps its
-/// terms, because `admit` masks and counts them with those of the other messages.
+/// The search stays on site, so it uses the real text. The result is shown and stored, so the project's word list
+/// and guard apply to it. The message keeps its terms, because `admit` masks and counts them with all others.
 pub async fn ground(
     knowledge: &Knowledge,
     caller: &Caller,
@@ -35,7 +32,7 @@ pub async fn ground(
     served: Served,
     wanted: &Retrieval,
     chat: &mut Conversation,
-    stored: Option<Store>,
+    options: &mut Options,
 ) -> Result<Grounds, Error> {
     for message in &mut chat.messages {
         parts::join(message, served.text.part_separator());
@@ -51,88 +48,88 @@ pub async fn ground(
     if question.content.trim().is_empty() && !question.attachments.is_empty() {
         return Ok(Grounds::default());
     }
-    let mut screening = knowledge.inference.screening(&caller.project.id).await?;
-    let mut masked = question.clone();
-    if let Some(screening) = &mut screening {
-        screening.message(&mut masked);
-    }
-    let mut query = masked.content;
-    if screening.as_ref().and_then(Screening::stop).is_some() {
+    let reach = Reach::of(&served);
+    let model = Some(served.deployment.as_str());
+    let gate = knowledge
+        .inference
+        .gate(caller, ctx.turn, model, Purpose::Chat(reach))
+        .await?;
+    if gate.stops(question) {
         return Ok(Grounds {
-            query,
+            query: "*".to_owned(),
             sources: Vec::new(),
         });
     }
-    let past = match stored {
+    let past = match options.store {
         Some(stored) => {
             history::recent(&knowledge.inference, caller, ctx.turn, stored, QUESTIONS).await?
         }
         None => Vec::new(),
     };
-    let mut earlier = questions(past.iter().chain(&*before));
+    let earlier = questions(past.iter().chain(&*before), &gate);
     drop(past);
-    if let Some(screening) = &screening {
-        earlier
-            .iter_mut()
-            .for_each(|text| screening.quotation(text));
-    }
-    let found = search(knowledge, caller, ctx, wanted, &query, &earlier).await?;
+    let mut query = question.content.clone();
+    let found = search(knowledge, caller, ctx, wanted, &query, &earlier, reach).await?;
 
-    let model = served.deployment.clone();
-    let quoted = knowledge.budget.compute(&caller.key.id, None, move || {
-        let (text, mut sources) = quote(found, &served);
-        if let Some(screening) = screening {
-            let shown = sources.iter_mut().flat_map(texts).chain([&mut query]);
-            shown.for_each(|text| screening.quotation(text));
-        }
-        (text, Grounds { query, sources })
-    });
-    let (text, mut grounds) = quoted.await?.ok_or_else(|| failed("the search failed"))?;
-    if let Some(guarding) = knowledge
-        .inference
-        .guarding(caller, ctx.turn, Some(model.as_str()))
-    {
-        let mut shown: Vec<_> = grounds.sources.iter_mut().flat_map(texts).collect();
-        shown.push(&mut grounds.query);
-        guarding.quotations(shown).await?;
+    let fitted = knowledge
+        .budget
+        .compute(&caller.key.id, None, move || fitting(found, &served));
+    let mut sources = fitted.await?.ok_or_else(|| failed("the search failed"))?;
+    let mut passages: Vec<_> = sources.iter().map(passage).collect();
+    gate.withhold(&mut passages, options);
+    let mut shown: Vec<_> = sources.iter_mut().flat_map(texts).collect();
+    shown.push(&mut query);
+    gate.quotations(shown).await?;
+
+    let mut text: String = (1..)
+        .zip(&passages)
+        .map(|(number, one)| entry(number, one))
+        .collect();
+    if text.is_empty() {
+        text.push_str("No source was found.\n\n");
     }
     prepend(question, &format!("{text}{INSTRUCTION}"));
-    Ok(grounds)
+    Ok(Grounds { query, sources })
 }
 
-/// The last few questions, newest first. A stored one still has its passages before it.
-fn questions<'a>(messages: impl DoubleEndedIterator<Item = &'a Message>) -> Vec<String> {
+/// The last few questions, newest first, without those that are withheld. A stored one still has its passages
+/// before it.
+fn questions<'a>(
+    messages: impl DoubleEndedIterator<Item = &'a Message>,
+    gate: &Gate,
+) -> Vec<String> {
     let asked = messages.rev().filter(|message| message.role == Role::User);
     asked
         .filter_map(|message| message.content.rsplit(INSTRUCTION).next())
         .filter(|text| !text.trim().is_empty())
         .take(QUESTIONS)
-        .map(|text| text[..text.floor_char_boundary(EARLIER_BYTES)].to_owned())
+        .map(|text| Message::new(Role::User, text))
+        .filter(|question| !gate.stops(question))
+        .map(|question| question.content)
         .collect()
 }
 
-/// Writes the passages that fit, and returns them.
-fn quote(found: Vec<Source>, served: &Served) -> (String, Vec<Source>) {
-    let (mut text, mut sources, mut room) =
-        (String::new(), Vec::new(), served.context as usize / 2);
+/// The first sources that fit into half of the model's context.
+fn fitting(found: Vec<Source>, served: &Served) -> Vec<Source> {
+    let (mut sources, mut room) = (Vec::new(), served.context as usize / 2);
     for source in found {
-        let entry = format!(
-            "[{}] {}\n{}\n\n",
-            sources.len() + 1,
-            source.filename,
-            source.passage.titled()
-        );
-        let Some(rest) = room.checked_sub(count(served, &entry)) else {
+        let tokens = count(served, &entry(sources.len() + 1, &passage(&source)));
+        let Some(rest) = room.checked_sub(tokens) else {
             break;
         };
         room = rest;
-        text.push_str(&entry);
         sources.push(source);
     }
-    if sources.is_empty() {
-        text.push_str("No source was found.\n\n");
-    }
-    (text, sources)
+    sources
+}
+
+/// All that the model reads of a source.
+fn passage(source: &Source) -> String {
+    format!("{}\n{}", source.filename, source.passage.titled())
+}
+
+fn entry(number: usize, passage: &str) -> String {
+    format!("[{number}] {passage}\n\n")
 }
 
 /// All that a client reads of a source.

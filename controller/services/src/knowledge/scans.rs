@@ -158,9 +158,7 @@ impl Scanner<'_> {
             asked,
         };
 
-        let mut admitted = knowledge.inference.admit(query).await?;
-        // As with any document, the word list applies when a passage is shown.
-        admitted.delivery.screening = None;
+        let admitted = knowledge.inference.admit(query).await?;
         let choice = knowledge
             .inference
             .answer(admitted)

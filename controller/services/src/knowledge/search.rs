@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use izar_inference::auth::Caller;
 use izar_inference::error::Error;
+use izar_inference::gate::{Purpose, Reach};
 use izar_inference::input::Retrieval;
 use izar_inference::output::Source;
 use izar_inference::request_context::RequestContext;
@@ -17,7 +18,8 @@ use super::{Base, Knowledge, filter, follow_up, ranking};
 /// The longest query, in bytes. An embedding model reads less.
 const QUERY_BYTES: usize = 8 << 10;
 
-/// Returns the best passages, best first. `earlier` has the questions before the query, newest first.
+/// Returns the best passages, best first. `earlier` has the questions before the query, newest first. `reach` is
+/// that of the model that will read the passages.
 pub async fn search(
     knowledge: &Knowledge,
     caller: &Caller,
@@ -25,15 +27,19 @@ pub async fn search(
     wanted: &Retrieval,
     query: &str,
     earlier: &[String],
+    reach: Reach,
 ) -> Result<Vec<Source>, Error> {
     caller.check_in(Operation::Search, ctx)?;
+    let (mut query, mut earlier) = (query.trim().to_owned(), earlier.to_vec());
+    let gate = knowledge
+        .inference
+        .gate(caller, ctx.turn, None, Purpose::Search(reach))
+        .await?;
+    let asked = earlier.iter_mut().rev().chain([&mut query]).collect();
+    gate.texts("query", asked).await?;
+    // Only now, because the word list would not know half of a number.
     let query = query[..query.floor_char_boundary(QUERY_BYTES)].trim();
-    let (mut query, mut earlier) = (query.to_owned(), earlier.to_vec());
-    if let Some(mut guarding) = knowledge.inference.guarding(caller, ctx.turn, None) {
-        let asked = earlier.iter_mut().rev().chain([&mut query]).collect();
-        guarding.inputs(asked).await?;
-    }
-    let texts = follow_up::texts(&query, &earlier);
+    let texts = follow_up::texts(query, &earlier);
     let Some(name) = &wanted.reranker else {
         return Ok(retrieve(knowledge, caller, ctx, wanted, &texts)
             .await?

@@ -7,11 +7,10 @@ use izar_common::chat::{Conversation, Message, Role, Token};
 use izar_common::tune::Example;
 use izar_documents::training::{self, File, Record};
 use izar_inference::error::Error;
+use izar_inference::gate::FileScreen;
 use izar_inference::memory::{Charge, ENCODING_BYTES};
 use izar_inference::models::Served;
 use izar_text::reply::{CLOSE, Kind};
-
-use super::screen::FileScreen;
 
 /// The most tokens of all examples: 256 MiB. Each answer repeats the conversation before it.
 const TOKEN_LIMIT: usize = 64 << 20;

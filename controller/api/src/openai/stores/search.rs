@@ -8,6 +8,7 @@ use izar_gateway::request::{Endpoint, Taken};
 use izar_gateway::{Gateway, body};
 use izar_inference::aside::at_length;
 use izar_inference::error::Error;
+use izar_inference::gate::Reach;
 use izar_inference::input::{Retrieval, within};
 use izar_inference::output::Source;
 use izar_services::knowledge;
@@ -137,6 +138,7 @@ async fn search(handles: Arc<Handles>, taken: Taken) -> Answered {
         &wanted.read()?,
         &queries.join("\n"),
         &[],
+        Reach::Site,
     )
     .await?;
     let result = |source: &Source| {

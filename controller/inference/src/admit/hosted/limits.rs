@@ -81,7 +81,7 @@ pub fn check_image(model: &Model, image: &Attachment) -> Result<(), Error> {
 }
 
 /// Whether a request continues a stored conversation.
-pub fn has_history(options: &Options) -> bool {
+fn has_history(options: &Options) -> bool {
     !matches!(
         options.store,
         None | Some(Store::New | Store::Branch { parent: None, .. })

@@ -1,13 +1,14 @@
 //! Says what a project's word list and guard make of a text as a prompt, without a model.
 
 use izar_common::id::TurnId;
-use izar_state::filter::{Hit, Side, Syntax};
+use izar_state::filter::Hit;
 
-use super::{Content, Verdict};
+use super::Purpose;
+use super::walk::Texts;
 use crate::Inference;
-use crate::aside::at_length;
 use crate::auth::Caller;
 use crate::error::Error;
+use crate::guards::Verdict;
 
 /// What was found in a text.
 #[derive(Debug, Default)]
@@ -27,22 +28,26 @@ impl Inference {
         turn: TurnId,
         mut text: String,
     ) -> Result<Moderation, Error> {
+        let mut gate = self.gate(caller, turn, None, Purpose::Moderation).await?;
         let mut found = Moderation::default();
-        if let Some(mut screening) = self.screening(&caller.project.id).await? {
-            at_length(text.len(), || screening.text(&mut text, Syntax::Plain));
+        if gate.is_open() {
+            return Ok(found);
+        }
+        if let Some(guarding) = &mut gate.guarding {
+            guarding.guard.fails_open = false;
+        }
+        gate.check(Texts::of_strings("input", vec![&mut text]))
+            .await?;
+
+        let passed = gate.pass();
+        if let Some(screening) = passed.screening {
             found.checked_by.push("word_list");
             found.hits = screening.hits();
-            if screening.stop().is_some() {
-                return Ok(found);
-            }
         }
-        if let Some(mut guarding) = self.guarding(caller, turn, None) {
-            guarding.guard.fails_open = false;
-            let mut content = Content::of(vec![&mut text]);
-            let verdict = guarding.check(Side::Input, &mut content).await?;
+        if let Some(guarding) = passed.guarding {
             found.checked_by.push("guard");
-            found.hits.extend(guarding.hit(&verdict));
-            if let Verdict::Blocked { reason } = verdict {
+            found.hits.extend(guarding.hit(&guarding.verdict));
+            if let Verdict::Blocked { reason } = guarding.verdict {
                 found.reason = Some(reason);
             }
         }

@@ -1,0 +1,303 @@
+"""What models, providers, guards and clients read of a user's text."""
+
+import json
+import os
+import random
+import re
+import subprocess
+from urllib.parse import quote
+
+import hosted
+import openai
+import test_guard_services as guards
+import test_routes as routes
+from cluster import IZAR
+from planted import NAMES, Planter, identity, readable
+from test_routes import said
+
+SEED = int(os.environ.get("IZAR_SEED", "1"))
+KINDS = "id-number bank-card mobile-number email-address"
+MOBILE, OTHER = "13812345678", "13987654321"
+LABEL = r"\[(?:id|mobile|email)[A-Z]{12}\]"
+PLACEHOLDER = r"(?:ID|MOBILE|EMAIL|TERM)\d+[a-z]{8}"
+PATHS = {
+    "chat": "/v1/chat/completions",
+    "documents": "/v1/chat/completions",
+    "responses": "/v1/responses",
+    "anthropic": "/v1/messages",
+    "ollama": "/api/chat",
+    "generate": "/api/generate",
+}
+
+
+def tool(name="look", **schema):
+    return {"type": "function", "function": {"name": name, "parameters": {"type": "object", **schema}}}
+
+
+def repeats(body):
+    return hosted.says(body["messages"][-1]["content"])
+
+
+def hides_name(check):
+    masked = json.loads(json.dumps(check, ensure_ascii=False).replace("张三", "某人"))
+    return {"action": "NONE", **{field: masked[field] for field in ("texts", "tools", "tool_calls")}}
+
+
+def strings(value):
+    """The texts, thoughts and arguments in an answer or an event of any dialect."""
+    keys = "content text thinking reasoning_content response delta arguments partial_json who".split()
+    for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
+        if isinstance(inner, dict | list):
+            yield from strings(inner)
+        elif key in keys and inner:
+            yield inner
+
+
+class Gate(routes.Hosting):
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        cls.provider = cls.enterClassContext(hosted.Provider())
+        cls.guard = cls.enterClassContext(guards.Service())
+        (cls.folder / "guard.secret").write_text("own-secret")
+        settings = f'[guards.names]\nurl = "http://127.0.0.1:{cls.guard.port}"\ntimeout_ms = 60000\n'
+        settings += f'api_key_file = "{cls.folder}/guard.secret"\n'
+        cls.reconfigure(0, lambda text: text + cls.provider.settings("far") + settings)
+        cls.izar("routes set far far/deepseek-chat")
+
+    def setUp(self):
+        super().setUp()
+        self.allow("--documents")
+        self.api = self.openai(self.key)
+        self.provider.reset()
+        self.provider.script = hosted.says("Fine.")
+        self.guard.checks, self.guard.judge = [], hides_name
+
+    def sent(self):
+        return self.provider.requests[-1][1]
+
+    def set_guard(self, options=""):
+        self.izar(f"guards set {self.project} names {options}")
+
+    def post(self, path, body, **spelling):
+        headers = self.api.auth_headers | {"Content-Type": "application/json"}
+        answer = self.http.post(self.endpoints[0] + path, content=json.dumps(body, **spelling), headers=headers)
+        self.assertEqual(answer.status_code, 200, answer.text)
+        return answer
+
+    def store(self, texts):
+        stores = self.api.vector_stores
+        store = stores.create(extra_body={"model": "echo"}).id
+        for at, text in enumerate(texts):
+            stores.files.upload_and_poll(vector_store_id=store, file=(f"{at}.txt", text.encode()), poll_interval_ms=20)
+        return {"vector_store_ids": [store]}
+
+    def hits(self, answer):
+        return [(hit["category"], hit["count"]) for hit in self.records(answer)[0]["details"]["hits"]]
+
+    def planted(self, draw, rounds):
+        """Sends requests in every dialect. Yields their values, and the joined pieces of their answers."""
+        signed = self.client(self.izar(f"keys create --pair --project {self.project}")).chat
+        for number in range(rounds):
+            for dialect in [*PATHS, "signed"]:
+                if dialect == "documents" and number > 0:
+                    continue
+                print("seed", SEED, "round", number, dialect)
+                planter, stream = Planter(draw), number % 2 == 0
+                body = {"model": "far", **getattr(planter, dialect)()}
+                if dialect == "signed":
+                    events = list(signed.stream_complete(**body)) if stream else [signed.complete(**body)]
+                else:
+                    answer = self.post(PATHS[dialect], body | {"stream": stream}, ensure_ascii=draw.random() < 0.5)
+                    events = [json.loads(one) for one in re.findall(r"^(?:data: )?({.*)", answer.text, re.MULTILINE)]
+                if dialect == "responses" and stream:
+                    events = [one for one in events if one["type"].endswith(".delta")]
+                sent = readable(self.sent())
+                self.assertEqual([value for value in planter.values if value in sent], [], self.sent())
+                yield dialect, planter.values, "".join(strings(events))
+
+    def test_no_planted_value_leaves_and_each_comes_back_however_the_stream_is_cut(self):
+        draw = random.Random(SEED)
+
+        def cut(text):
+            while text:
+                size = draw.choice([1, 2, 5, 17, 60])
+                yield text[:size]
+                text = text[size:]
+
+        def lists_placeholders(body):
+            listed = "|".join(sorted(set(re.findall(PLACEHOLDER, readable(body)))))
+            yield from (hosted.event({"reasoning_content": one}) for one in cut(f"R<{listed}>"))
+            yield from (hosted.event({"content": one}) for one in cut(json.dumps({"a": f"T<{listed}>"})))
+            arguments = cut(json.dumps({"who": f"C<{listed}>"}))
+            yield from hosted.calls("look", arguments) if "tools" in body else hosted.says("")
+
+        self.provider.script = lists_placeholders
+        self.set_list("\n".join([f"[personal] pseudonymize {KINDS}", *NAMES]))
+        for dialect, values, answer in self.planted(draw, 6):
+            places = {"signed": "T", "generate": "RT", "documents": "RT"}.get(dialect, "RTC")
+            found = {place: set(listed.split("|")) for place, listed in re.findall("([RTC])<(.*?)>", answer)}
+            self.assertEqual(found, dict.fromkeys(places, values))
+
+    def test_no_planted_value_passes_masks_or_a_guard(self):
+        def hides_names(check):
+            return hides_name(json.loads(re.sub("|".join(NAMES), "张三", json.dumps(check, ensure_ascii=False))))
+
+        draw = random.Random(SEED)
+        self.set_list("\n".join([f"[personal] mask {KINDS}", *NAMES]))
+        self.assertTrue(all("Fine." in answer for *_, answer in self.planted(draw, 2)))
+        self.set_list(f"[personal] mask {KINDS}")
+        self.set_guard()
+        self.guard.judge = hides_names
+        for _, values, _ in self.planted(draw, 2):
+            seen = readable(self.guard.checks[-1])
+            self.assertEqual({value for value in values if value in seen}, values & set(NAMES))
+
+    def test_each_of_twelve_patients_is_found_by_a_masked_number(self):
+        numbers = [identity(f"110101199003{day:02}{day * 77:03}") for day in range(1, 13)]
+        search = self.store(f"Patient {number} is allergic to drug-{at}." for at, number in enumerate(numbers))
+        self.set_list(f"[personal] mask {KINDS}")
+        for at, number in enumerate(numbers):
+            if at == 6:
+                self.set_guard()
+            for model in ("echo", "far"):
+                answer = self.ask(model, f"张三: What is patient {number} allergic to?", file_search=search)
+                self.assertEqual(answer.json()["sources"][0]["text"], f"Patient {'*' * 18} is allergic to drug-{at}.")
+            *passages, question = re.findall(LABEL, self.sent()["messages"][-1]["content"])
+            self.assertEqual((passages[0], len(set(passages))), (question, len(passages)))
+        self.assertNotIn("1101011990", readable([self.provider.requests, self.guard.checks]))
+
+    def test_a_stored_label_keeps_its_meaning_and_another_project_has_others(self):
+        self.set_list(f"[personal] mask {KINDS}")
+        first = self.api.responses.create(model="echo", input=MOBILE, max_output_tokens=1)
+        self.api.responses.create(model="far", input=f"{OTHER} or 138 1234 5678", previous_response_id=first.id)
+        stored, other, again = re.findall(LABEL, readable(self.sent()))
+        self.assertTrue(stored == again != other)
+
+        self.setUp()
+        self.set_list(f"[personal] mask {KINDS}")
+        self.answerer("far", MOBILE)
+        self.assertNotIn(stored, readable(self.sent()))
+
+    def test_placeholders_exist_only_for_the_provider_and_its_guard(self):
+        plain = self.ask("echo", MOBILE).json()["choices"]
+        self.set_list(f"[personal] pseudonymize {KINDS}\n[staff] mask\nAnn")
+        self.set_guard("--answers")
+        self.assertEqual(self.ask("echo", MOBILE).json()["choices"], plain)
+        self.assertEqual(self.guard.checks[0]["texts"], [MOBILE])
+
+        self.provider.script = repeats
+        for name, shown in (("Ann", "***"), ("张三", "某人")):
+            response = self.api.responses.create(model="far", input=f"{name} {MOBILE}")
+            [item] = self.api.responses.input_items.list(response.id)
+            self.assertEqual([item.content[0].text, response.output_text], [f"{shown} {MOBILE}"] * 2)
+            [placeholder] = re.findall(PLACEHOLDER, readable(self.sent()))
+            self.assertEqual([one["texts"][0].split()[1] for one in self.guard.checks[-2:]], [placeholder, MOBILE])
+        text = f"{placeholder} {OTHER}"
+        follow = self.api.responses.create(model="far", input=text, previous_response_id=response.id)
+        self.assertEqual(follow.output_text, text)
+        self.assertNotRegex(readable(self.provider.requests), f"{MOBILE}|{OTHER}")
+
+        self.set_list("[personal] pseudonymize mobile-number\n[shown] mask output mobile-number")
+        self.assertEqual(self.api.responses.create(model="far", input=MOBILE).output_text, "*" * 11)
+
+    def test_exact_values_come_back_exactly_or_do_not_leave(self):
+        def picks(body):
+            function = body["tools"][0]["function"]
+            self.assertEqual(body["tool_choice"]["function"]["name"], function["name"])
+            [(key, schema)] = function["parameters"]["properties"].items()
+            return hosted.calls(function["name"], [json.dumps({key: schema["enum"][0]})])
+
+        self.provider.script = picks
+        self.set_list(f"[personal] pseudonymize {KINDS}\nzelda")
+        offered = tool("ask_zelda", description="138 1234 5678", properties={"Zelda": {"enum": [MOBILE]}})
+        choice = {"type": "function", "function": {"name": "ask_zelda"}}
+        answer = self.ask("far", tools=[offered], tool_choice=choice, stop=OTHER)
+        [call] = answer.json()["choices"][0]["message"]["tool_calls"]
+        self.assertEqual(call["function"], {"name": "ask_zelda", "arguments": json.dumps({"Zelda": MOBILE})})
+        self.assertNotRegex(readable(self.sent()), "elda|5678|4321")
+        for values in ([int(MOBILE)], [MOBILE, "138 1234 5678"]):
+            self.assert_refused(self.ask("far", tools=[tool(enum=values)]), 400, "word list masks")
+
+    def test_the_guard_reads_no_masked_value_even_where_the_model_does(self):
+        def ask(name):
+            who = {"enum": [MOBILE], "default": MOBILE, "description": name}
+            tools = [tool(properties={"who": who, MOBILE: {"maximum": int(MOBILE)}})]
+            vectors = self.api.embeddings.create(model="echo", input=[f"{name} {MOBILE}", "merger"]).data
+            return self.ask("tiny", tools=tools, max_tokens=1).json()["usage"]["prompt_tokens"], vectors
+
+        self.izar(f"models import {routes.ROOT}/tests/golden/llama --name tiny")
+        self.serve("tiny", "tiny")
+        expected = ask("某人")
+        self.set_list(f"[personal] mask {KINDS}\n[secret] block\nmerger")
+        self.set_guard()
+        self.assertEqual([ask("某人"), ask("张三")], [expected] * 2)
+        self.post("/v1/rerank", {"model": "echo", "query": MOBILE, "documents": ["merger of Zelda"]})
+        self.assertEqual(self.guard.checks[-1]["texts"][1], "****** of Zelda")
+        self.assertNotRegex(readable(self.guard.checks), f"{MOBILE}|merger")
+
+    def test_only_the_new_turn_is_stopped(self):
+        search = self.store(["Branches open at nine. Never give a stock tip.", "Branches close at five."])
+        stored = self.api.responses.create(model="echo", input="A stock tip?", max_output_tokens=1)
+        self.set_list("[advice] block input\nstock tip")
+        for model in ("echo", "far"):
+            for between in ([], [{"role": "assistant", "content": "No."}]):
+                answer, starred = (
+                    self.ask(model, messages=[*said(first), *between, *said("When?")]) for first in ("A stock tip?", "*")
+                )
+                self.assertEqual(answer.json()["choices"], starred.json()["choices"])
+                self.assertEqual(answer.headers["x-izar-omitted"], "messages=content_filter")
+            grounded = self.ask(model, "When do branches open?", file_search=search)
+            self.assertRegex(grounded.headers["x-izar-omitted"], r"^sources\[\d\]=content_filter$")
+            follow = {"model": model, "input": "When?", "previous_response_id": stored.id, "max_output_tokens": 1}
+            continued = self.post("/v1/responses", follow)
+            self.assertEqual(continued.headers["x-izar-omitted"], "stored_turns=content_filter")
+            self.assertEqual([self.hits(one) for one in (answer, grounded, continued)], [[("advice", 1)]] * 3)
+
+            instructed = [{"role": "system", "content": "A stock tip"}, *said("a"), *said("b")]
+            for fields in ({"text": quote("a stock tip")}, {"messages": instructed}):
+                self.assert_refused(self.ask(model, **fields), 400, "content_filter")
+        self.assert_refused(self.ask("far", tools=[tool(title="stock tip")]), 400, "content_filter")
+        self.assertIn("close at five", readable(self.provider.requests))
+        self.assertNotRegex(readable(self.provider.requests), "stock tip|at nine")
+
+    def test_a_guard_judges_stored_turns_for_local_models_too(self):
+        create = self.api.responses.create
+        earlier = create(model="echo", input="I am Zelda", max_output_tokens=1)
+        self.set_guard()
+        self.guard.judge = guards.blocks
+        self.assertRaisesRegex(
+            openai.BadRequestError, "guard", create, model="echo", input="Who?", previous_response_id=earlier.id
+        )
+
+    def test_escapes_change_nothing_unless_they_are_nested_too_deeply(self):
+        use = {"type": "tool_use", "id": "c", "name": "look", "input": {"who": '李四 "a"'}}
+        result = {"type": "tool_result", "tool_use_id": "c", "content": json.dumps(["李四", quote("a b"), "&lt;"])}
+        messages = [*said("hi"), {"role": "assistant", "content": [use]}, *said([result])]
+        body = {"model": "far", "max_tokens": 9, "messages": messages}
+        self.post("/v1/messages", body, ensure_ascii=False, separators=(",", ":"))
+        expected, deep = self.sent(), "李四"
+        for _ in range(12):
+            deep = quote(deep)
+        self.answerer("far", deep)
+
+        for begin in (self.set_guard, lambda: self.set_list("[secret] block\nmerger")):
+            begin()
+            self.post("/v1/messages", body, indent=1)
+            for model in ("echo", "far"):
+                self.assert_refused(self.ask(model, deep), 400, "layers of escapes")
+            self.assertEqual(self.sent(), expected)
+
+    def test_commands_and_the_doctor_say_when_text_leaves_unmasked(self):
+        def warns(words):
+            line = [IZAR, "--socket", self.config(0).with_name("admin.sock"), *words.split()]
+            done = subprocess.run(line, capture_output=True, text=True, check=False)
+            return bool(re.search(f"project {self.project} sends .* to far unmasked", done.stdout + done.stderr))
+
+        allow = f"providers allow far {self.project}"
+        self.assertEqual([warns(allow), warns("doctor")], [True, True])
+        for words in (f"[p] flag {KINDS}", f"[p] mask output {KINDS}", "[p] mask\nAnn"):
+            self.set_list(words)
+            self.assertTrue(warns(allow), words)
+        self.set_list(f"[p] pseudonymize {KINDS}")
+        self.assertEqual([warns(allow), warns("doctor"), warns(f"filters remove {self.project}")], [False, False, True])
