@@ -9,6 +9,7 @@
 //! break. A term in either reading counts.
 
 mod cuts;
+mod disguise;
 mod prompt;
 mod reading;
 
@@ -21,6 +22,7 @@ use super::numbers::{Number, Scanner};
 use super::terms::Terms;
 use super::{Findings, List, Side, Syntax, Verdict, escape};
 pub use cuts::complete_passage;
+pub use disguise::Disguise;
 use prompt::extent;
 use reading::{Escapes, Letter, Reading};
 

@@ -39,22 +39,31 @@ impl Screen {
         if found.is_empty() {
             return unchanged;
         }
-
-        let mut edits = masks(&found, labels);
-        if let Some(pseudonyms) = pseudonyms {
-            edits.extend(placeholders(text, &found, &edits, pseudonyms));
-            edits.sort_by_key(|(span, _)| span.start);
-        }
-        let mut shown = String::with_capacity(text.len());
-        let mut next = 0;
-        for (span, replacement) in edits {
-            let span = span.start.max(next)..span.end.max(next);
-            shown.extend([&text[next..span.start], &replacement]);
-            next = span.end;
-            shown.extend(text[span].matches('\n'));
-        }
-        shown + &text[next..]
+        rewrite(text, &found, labels, pseudonyms)
     }
+}
+
+/// Replaces the values that were found in a text.
+pub(super) fn rewrite(
+    text: &str,
+    found: &[Found],
+    labels: &Labels,
+    pseudonyms: Option<&mut Pseudonyms>,
+) -> String {
+    let mut edits = masks(found, labels);
+    if let Some(pseudonyms) = pseudonyms {
+        edits.extend(placeholders(text, found, &edits, pseudonyms));
+        edits.sort_by_key(|(span, _)| span.start);
+    }
+    let mut shown = String::with_capacity(text.len());
+    let mut next = 0;
+    for (span, replacement) in edits {
+        let span = span.start.max(next)..span.end.max(next);
+        shown.extend([&text[next..span.start], &replacement]);
+        next = span.end;
+        shown.extend(text[span].matches('\n'));
+    }
+    shown + &text[next..]
 }
 
 fn masks(found: &[Found], labels: &Labels) -> Vec<Edit> {
