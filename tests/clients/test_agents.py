@@ -173,9 +173,14 @@ class Scripted(Isolated):
         async def converse():
             async with openai.AsyncOpenAI(api_key=self.izar("keys create --project far")["key"]) as client:
                 for dialect in (agents.OpenAIResponsesModel, agents.OpenAIChatCompletionsModel):
-                    agent = agents.Agent(name="clerk", model=dialect("far", client), tools=[agents.function_tool(lookup)])
+                    agent = agents.Agent(
+                        name="clerk", model=dialect("far", client), tools=[agents.function_tool(lookup)]
+                    )
                     asked = {"input": "Find 13812345678", "run_config": agents.RunConfig(tracing_disabled=True)}
-                    whole, streamed = await agents.Runner.run(agent, **asked), agents.Runner.run_streamed(agent, **asked)
+                    whole, streamed = (
+                        await agents.Runner.run(agent, **asked),
+                        agents.Runner.run_streamed(agent, **asked),
+                    )
                     async for _ in streamed.stream_events():
                         pass
                     self.assertEqual({whole.final_output, streamed.final_output}, {"13812345678 is now 13987654321"})

@@ -188,9 +188,10 @@ class Gate(routes.Hosting):
 
         self.provider.script = repeats
         for name, shown in (("Ann", "***"), ("张三", "某人")):
-            response = self.api.responses.create(model="far", input=f"{name} {MOBILE}")
-            [item] = self.api.responses.input_items.list(response.id)
-            self.assertEqual([item.content[0].text, response.output_text], [f"{shown} {MOBILE}"] * 2)
+            talk = self.api.conversations.create().id
+            response = self.api.responses.create(model="far", input=f"{name} {MOBILE}", conversation=talk)
+            stored = [item.content[0].text for item in self.api.conversations.items.list(talk)]
+            self.assertEqual([*stored, response.output_text], [f"{shown} {MOBILE}"] * 3)
             [placeholder] = re.findall(PLACEHOLDER, readable(self.sent()))
             self.assertEqual([one["texts"][0].split()[1] for one in self.guard.checks[-2:]], [placeholder, MOBILE])
         text = f"{placeholder} {OTHER}"
@@ -243,7 +244,8 @@ class Gate(routes.Hosting):
         for model in ("echo", "far"):
             for between in ([], [{"role": "assistant", "content": "No."}]):
                 answer, starred = (
-                    self.ask(model, messages=[*said(first), *between, *said("When?")]) for first in ("A stock tip?", "*")
+                    self.ask(model, messages=[*said(first), *between, *said("When?")])
+                    for first in ("A stock tip?", "*")
                 )
                 self.assertEqual(answer.json()["choices"], starred.json()["choices"])
                 self.assertEqual(answer.headers["x-izar-omitted"], "messages=content_filter")
@@ -261,14 +263,15 @@ class Gate(routes.Hosting):
         self.assertIn("close at five", readable(self.provider.requests))
         self.assertNotRegex(readable(self.provider.requests), "stock tip|at nine")
 
-    def test_a_guard_judges_stored_turns_for_local_models_too(self):
-        create = self.api.responses.create
-        earlier = create(model="echo", input="I am Zelda", max_output_tokens=1)
+    def test_a_guard_judges_the_stored_turns_that_a_local_model_reads(self):
+        self.serve("echo", "short", "--max-context 256")
+        create, asked = self.api.responses.create, {"model": "short", "max_output_tokens": 1}
+        asked["previous_response_id"] = create(input="I am Zelda. " * 10, **asked).id
         self.set_guard()
         self.guard.judge = guards.blocks
-        self.assertRaisesRegex(
-            openai.BadRequestError, "guard", create, model="echo", input="Who?", previous_response_id=earlier.id
-        )
+        self.assertRaisesRegex(openai.BadRequestError, "guard", create, input="Who?", **asked)
+        shortened = self.post("/v1/responses", asked | {"input": "Who? " * 30, "truncation": "auto"})
+        self.assertEqual(shortened.headers["x-izar-omitted"], "stored_turns=truncated")
 
     def test_escapes_change_nothing_unless_they_are_nested_too_deeply(self):
         use = {"type": "tool_use", "id": "c", "name": "look", "input": {"who": '李四 "a"'}}

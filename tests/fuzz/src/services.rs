@@ -1,6 +1,6 @@
 //! What outside services answer: guards, and the providers of hosted models.
 
-// Borrowed like the modules in `borrowed`. Only its parent can build a message.
+// Borrowed like the modules in `borrowed`.
 #[allow(dead_code)]
 #[path = "../../../controller/inference/src/guards/contract.rs"]
 mod contract;
