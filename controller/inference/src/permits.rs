@@ -3,8 +3,9 @@
 //!
 //! In addition, all owners together can have a limit. If no permit is free, a task waits in the
 //! line of its owner. When owners compete for a permit, the one that has used its permits for the
-//! shortest time in total goes first, so an owner with many requests cannot delay the others. Lines
-//! are limited, and a task that cannot get a permit in time is refused at once.
+//! shortest time in total goes first, so an owner with many requests cannot delay the others. Within
+//! a line, end users take turns. Lines are limited, and a task that cannot get a permit in time is
+//! refused at once.
 //!
 //! Each controller counts on its own, and nothing is kept across restarts.
 
@@ -19,6 +20,9 @@ use tokio::sync::oneshot;
 const WAITING: usize = 1024;
 /// The longest `retry_after`. Estimates beyond it would be guesses.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
+/// A permit is not expected to be held for longer than any of the last this many were. So the estimate
+/// forgets a stall as soon as it is over.
+const RECENT: usize = 4;
 
 /// Counts permits by owner. Only keeps owners that have a permit or wait for one. Cheap to clone.
 #[derive(Debug)]
@@ -40,12 +44,29 @@ struct Line {
     held: u32,
     /// The owner's limit, as given by the newest call.
     limit: u32,
-    /// Tickets and channels of waiting tasks, oldest first.
-    waiting: VecDeque<(u64, oneshot::Sender<()>)>,
+    /// The waiting tasks, by their rounds and then oldest first.
+    waiting: VecDeque<Waiter>,
+    /// The round of the last task that got a permit after waiting.
+    round: u64,
+    /// The tickets of tasks that have lost their place in a full line, until they notice it.
+    displaced: Vec<u64>,
     /// A moving average of how long permits are held; `None` until the first one is returned.
     usual: Option<Duration>,
+    /// How long the last permits were held; the next one replaces the time at `oldest`.
+    recent: [Duration; RECENT],
+    oldest: usize,
     /// How long permits were held, all added up.
     spent: Duration,
+}
+
+/// A task in a line.
+#[derive(Debug)]
+struct Waiter {
+    ticket: u64,
+    user: Option<u64>,
+    /// Each user has at most one task in a round.
+    round: u64,
+    grant: oneshot::Sender<()>,
 }
 
 /// No permit was free in time.
@@ -73,18 +94,28 @@ impl Line {
         self.held < self.limit
     }
 
-    /// Estimates how long a new task would have to wait. Zero if nothing is known yet.
-    fn expected(&self) -> Duration {
-        let rounds = (self.waiting.len() + 1) as f64 / f64::from(self.limit.max(1));
-        self.usual.unwrap_or_default().mul_f64(rounds)
+    /// The first round in which a user has no task.
+    fn next_round(&self, user: Option<u64>) -> u64 {
+        let last = self.waiting.iter().rfind(|waiter| waiter.user == user);
+        last.map_or(self.round, |last| last.round) + 1
+    }
+
+    /// Estimates how long a new task would have to wait behind `ahead` others. Zero if nothing is known yet.
+    fn expected(&self, ahead: usize) -> Duration {
+        let holds = (ahead + 1) as f64 / f64::from(self.limit.max(1));
+        self.usual.unwrap_or_default().mul_f64(holds)
     }
 
     fn learn(&mut self, held: Duration) {
         self.spent += held;
-        self.usual = Some(
-            self.usual
-                .map_or(held, |usual| usual.mul_f64(0.9) + held.mul_f64(0.1)),
-        );
+        self.recent[self.oldest] = held;
+        self.oldest = (self.oldest + 1) % RECENT;
+
+        let usual = self
+            .usual
+            .map_or(held, |usual| usual.mul_f64(0.9) + held.mul_f64(0.1));
+        let longest = self.recent.into_iter().fold(held, Duration::max);
+        self.usual = Some(usual.min(longest));
     }
 }
 
@@ -94,7 +125,7 @@ impl<K: Eq + Hash + Clone> Core<K> {
         while self.free > 0 {
             let eligible = |line: &&mut Line| !line.waiting.is_empty() && line.has_room();
             let priority =
-                |line: &&mut Line| (line.spent, line.waiting.front().map(|(ticket, _)| *ticket));
+                |line: &&mut Line| (line.spent, line.waiting.front().map(|waiter| waiter.ticket));
             let Some(line) = self
                 .lines
                 .values_mut()
@@ -111,10 +142,11 @@ impl<K: Eq + Hash + Clone> Core<K> {
 /// Gives a permit to the first task in line. If the task has just stopped waiting, `Waits::drop`
 /// returns the permit.
 fn hand_to(line: &mut Line, free: &mut usize) {
-    let Some((_, waiter)) = line.waiting.pop_front() else {
+    let Some(waiter) = line.waiting.pop_front() else {
         return;
     };
-    let _ = waiter.send(());
+    let _ = waiter.grant.send(());
+    line.round = waiter.round;
     line.held += 1;
     *free -= 1;
 }
@@ -157,6 +189,17 @@ impl<K: Eq + Hash + Clone> Permits<K> {
     /// Waits for one of the `limit` permits of `key`, for at most `patience`. Cancellation-safe:
     /// dropping the future leaves the line.
     pub async fn wait(&self, key: &K, limit: u32, patience: Duration) -> Result<Permit<K>, Busy> {
+        self.wait_as(key, None, limit, patience).await
+    }
+
+    /// Like [`Self::wait`], for one of the owner's end users.
+    pub async fn wait_as(
+        &self,
+        key: &K,
+        user: Option<u64>,
+        limit: u32,
+        patience: Duration,
+    ) -> Result<Permit<K>, Busy> {
         if let Some(permit) = self.take(key, limit) {
             return Ok(permit);
         }
@@ -167,15 +210,31 @@ impl<K: Eq + Hash + Clone> Permits<K> {
             let ticket = core.tickets;
             let line = core.lines.entry(key.clone()).or_default();
             line.limit = limit;
-            let expected = line.expected();
-            if limit == 0 || line.waiting.len() >= WAITING || expected > patience {
+            let round = line.next_round(user);
+            let ahead = line.waiting.partition_point(|other| other.round <= round);
+            let expected = line.expected(ahead);
+            if limit == 0 || ahead >= WAITING || expected > patience {
                 core.forget(key);
                 return Err(Busy {
                     retry_after: retry_after(expected.saturating_sub(patience)),
                 });
             }
             let (grant, granted) = oneshot::channel();
-            line.waiting.push_back((ticket, grant));
+            line.waiting.insert(
+                ahead,
+                Waiter {
+                    ticket,
+                    user,
+                    round,
+                    grant,
+                },
+            );
+            if line.waiting.len() > WAITING
+                && let Some(last) = line.waiting.pop_back()
+            {
+                // Dropping its channel refuses it.
+                line.displaced.push(last.ticket);
+            }
             // A permit may have become free since `take`.
             core.hand_out();
             (
@@ -205,11 +264,9 @@ impl<K: Eq + Hash + Clone> Permits<K> {
 impl<K: Eq + Hash + Clone> Core<K> {
     /// Removes an owner that has no permits and waits for none.
     fn forget(&mut self, key: &K) {
-        if self
-            .lines
-            .get(key)
-            .is_some_and(|line| line.held == 0 && line.waiting.is_empty())
-        {
+        if self.lines.get(key).is_some_and(|line| {
+            line.held == 0 && line.waiting.is_empty() && line.displaced.is_empty()
+        }) {
             self.lines.remove(key);
         }
     }
@@ -264,9 +321,10 @@ impl<K: Eq + Hash + Clone> Drop for Waits<'_, K> {
             .lines
             .get_mut(self.key)
             .expect("an owner with a waiting task is kept");
-        let before = line.waiting.len();
-        line.waiting.retain(|(ticket, _)| *ticket != self.ticket);
-        if line.waiting.len() == before {
+        let before = line.waiting.len() + line.displaced.len();
+        line.waiting.retain(|waiter| waiter.ticket != self.ticket);
+        line.displaced.retain(|ticket| *ticket != self.ticket);
+        if line.waiting.len() + line.displaced.len() == before {
             // The task had just been given a permit, and will not use it.
             core.give_back(self.key, None);
         }
@@ -351,7 +409,12 @@ mod tests {
                 .get_mut("a")
                 .unwrap()
                 .waiting
-                .push_back((u64::MAX, grant));
+                .push_back(Waiter {
+                    ticket: u64::MAX,
+                    user: None,
+                    round: 0,
+                    grant,
+                });
             let stopped = Waits {
                 key: &"a",
                 ticket: u64::MAX,
@@ -390,7 +453,7 @@ mod tests {
         assert_eq!(busy.retry_after, Duration::from_secs(20));
         assert!(permits.wait(&"a", 0, LONG).await.is_err());
 
-        let _held = permits.take(&"b", 1).unwrap();
+        let held_of_b = permits.take(&"b", 1).unwrap();
         let mut line: Vec<_> = (0..WAITING)
             .map(|_| Box::pin(permits.wait(&"b", 1, LONG)))
             .collect();
@@ -401,8 +464,29 @@ mod tests {
             permits.wait(&"b", 1, LONG).await.is_err(),
             "the line is full"
         );
+        let mut other = Box::pin(permits.wait_as(&"b", Some(7), 1, LONG));
+        assert!(poll!(&mut other).is_pending());
+        assert!(
+            line.pop().unwrap().await.is_err(),
+            "the last task makes room for another user"
+        );
+        drop(held_of_b);
+        drop(line.remove(0).await.unwrap());
+        assert!(
+            matches!(poll!(&mut other), std::task::Poll::Ready(Ok(_))),
+            "users take turns"
+        );
         drop((held, line));
-        assert!(!permits.core().lines.contains_key("a"));
+        assert!(permits.core().lines.is_empty());
+    }
+
+    #[test]
+    fn the_estimate_forgets_a_stall_when_it_is_over() {
+        let (mut line, quick) = (Line::default(), Duration::from_millis(80));
+        (0..100).for_each(|_| line.learn(LONG));
+        assert!(line.expected(0) > LONG / 2);
+        (0..RECENT).for_each(|_| line.learn(quick));
+        assert_eq!(line.expected(0), quick);
     }
 
     #[tokio::test]

@@ -353,7 +353,7 @@ fn error(deployment: &DeploymentId, class: Class, refusal: &Refusal, expected_ms
             format!("this tenant already has {TENANT_ENTRIES} requests waiting for {deployment}")
         }
         Reason::Displaced => format!(
-            "the queue of {deployment} is full, and this tenant uses more than its share of it"
+            "the queue of {deployment} is full, and this tenant, project or user has more than its share of it"
         ),
         Reason::Wait => {
             format!(

@@ -4,9 +4,9 @@
 //! The most urgent class comes first, but one of every `BATCH_EVERY` dispatches goes to class
 //! `Batch`, so that it does not starve. Within a class, tenants share by weight, measured in tokens
 //! (start-time fair queueing, Goyal et al. 1996): a tenant that was idle starts level with the
-//! others and gains nothing by having waited. Within a tenant, the earliest deadline comes first. A
-//! request that cannot meet its deadline is refused when it arrives, rather than computed for
-//! nobody.
+//! others and gains nothing by having waited. Within a tenant, projects take turns, and then end
+//! users, while explicit deadlines keep their order (`line`). A request that cannot meet its deadline
+//! is refused when it arrives, rather than computed for nobody.
 //!
 //! Pure: times are arguments. Soft state: if the controller fails, only the waiting requests are
 //! lost. The queue never sees the content of a request.
@@ -15,16 +15,21 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use izar_common::chat::Class;
-use izar_common::id::TenantId;
+use izar_common::id::{ProjectId, TenantId};
 
 pub mod estimate;
+mod forecast;
 mod lane;
+mod line;
 mod outlook;
+mod rota;
 #[cfg(test)]
 mod tests;
 
-use estimate::{Estimate, Guess, Lesson, Size};
-use lane::{Entry, Key, Lane, Line, Sum};
+use estimate::{Guess, Lesson, Size};
+use forecast::Forecast;
+use lane::{Entry, Key, Lane, Sum};
+use line::Line;
 use outlook::{Other, Outlook, Sight};
 
 /// Requests that may wait for one deployment. This is half of the turns that a controller accepts
@@ -67,11 +72,29 @@ pub type Ticket = u64;
 pub struct Request {
     pub class: Class,
     pub tenant: TenantId,
+    pub sender: Sender,
     /// The tenant's share relative to others; at least 1.
     pub weight: u32,
     /// When the whole answer must have arrived.
     pub deadline: Option<Instant>,
     pub size: Size,
+}
+
+/// Who sends a request, within its tenant.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Sender {
+    pub project: ProjectId,
+    /// Tells a project's end users apart. All requests that name none count as one user's.
+    pub user: Option<u64>,
+}
+
+impl Default for Sender {
+    fn default() -> Self {
+        Self {
+            project: ProjectId::new("default").expect("this is a valid name"),
+            user: None,
+        }
+    }
 }
 
 /// The free capacity of a deployment's workers.
@@ -115,7 +138,7 @@ pub enum Reason {
     Full,
     /// The tenant has used up its part of the queue.
     TenantFull,
-    /// A tenant that has less than its share needed the room.
+    /// A tenant, project or user that has less than its share needed the room.
     Displaced,
     /// The request would have to wait, or has waited, longer than its class allows.
     Wait,
@@ -171,6 +194,8 @@ struct Running {
     placed: bool,
     /// The period in which its tenant was charged for it.
     charged: Option<u64>,
+    /// Whether it runs to test an estimate by which it will be late.
+    is_probe: bool,
 }
 
 impl Running {
@@ -206,9 +231,9 @@ pub struct Queue {
     urgent: u32,
     /// Seconds of recently dispatched work, by class.
     work: [f64; 3],
-    estimate: Estimate,
+    forecast: Forecast,
     /// Other jobs pause for urgent ones, so their times say nothing about those.
-    urgent_estimate: Estimate,
+    urgent_forecast: Forecast,
     verdicts: Vec<(Ticket, Verdict)>,
 }
 
@@ -240,7 +265,10 @@ impl Queue {
     /// Dispatches a new request, lets it wait, or refuses it.
     pub fn offer(&mut self, request: Request, room: Room, now: Instant) -> Admission {
         let load = self.load(request.class, &room);
-        let guess = self.estimate_of(request.class).guess(request.size, load);
+        let guess = self
+            .forecast_of(request.class)
+            .estimate
+            .guess(request.size, load);
         let free = room.free.saturating_sub(self.unplaced);
         let at_once = match request.class {
             Class::Urgent => {
@@ -256,7 +284,7 @@ impl Queue {
             let late = request
                 .deadline
                 .is_some_and(|deadline| now + seconds(needed_s) + WAY_BACK > deadline);
-            if late && !self.estimate_of(request.class).is_stale(now) {
+            if late && !self.forecast_of(request.class).admit_probe(now) {
                 return Admission::Refused(self.refusal(
                     Reason::Deadline,
                     &request,
@@ -268,7 +296,7 @@ impl Queue {
             }
             self.tickets += 1;
             let ticket = self.tickets;
-            self.start(ticket, request, guess, &room, now);
+            self.start(ticket, request, guess, late, &room, now);
             return Admission::Dispatched(ticket);
         }
         self.queue_up(request, guess, room, now)
@@ -341,25 +369,39 @@ impl Queue {
         let Some(running) = self.running.remove(&ticket) else {
             return;
         };
-        let Running {
-            request,
-            guess,
-            load,
-            charged,
-            ..
-        } = running;
+        let Running { request, guess, .. } = &running;
         self.jobs -= request.size.choices;
         if request.class == Class::Urgent {
             self.urgent -= request.size.choices;
         }
-        let Some(lesson) = lesson else { return };
-        self.estimate_of(request.class)
-            .learn(request.size, load, guess.raw, &lesson, now);
-        if charged == Some(self.period)
+        if self.forecast_of(request.class).ended(&running, lesson, now) {
+            self.guess_again(request.class, running.load);
+        }
+        if let Some(lesson) = lesson
+            && running.charged == Some(self.period)
             && let Some(account) = self.accounts.get_mut(&request.tenant)
         {
             let tokens = f64::from(request.size.prompt_tokens) + f64::from(lesson.answer_tokens);
             account.start += (tokens - guess.tokens) / account.weight;
+        }
+    }
+
+    /// Applies the new estimate of a class to the requests that were judged by the old one.
+    fn guess_again(&mut self, class: Class, load: f64) {
+        let estimate = self.forecast_of(class).estimate.clone();
+        let shares_it = |other: &Class| (*other == Class::Urgent) == (class == Class::Urgent);
+        for running in self.running.values_mut() {
+            if shares_it(&running.request.class) {
+                running.guess.seconds = estimate.guess(running.request.size, load).seconds;
+            }
+        }
+        for class in Class::ALL.into_iter().filter(shares_it) {
+            self.lanes[class as usize].revise(|entry| {
+                self.start_by.remove(&(entry.start_by, entry.ticket));
+                entry.guess = estimate.guess(entry.request.size, load);
+                entry.start_by = start_by(&entry.request, &entry.guess, entry.arrived);
+                self.start_by.insert((entry.start_by, entry.ticket));
+            });
         }
     }
 
@@ -396,8 +438,10 @@ impl Queue {
             self.contend(now);
         }
         while let Some(ticket) = self.next(&room) {
+            let (class, tenant, _) = &self.spots[&ticket];
+            self.lanes[*class as usize].pass_turn(tenant);
             let entry = self.take(ticket);
-            self.start(ticket, entry.request, entry.guess, &room, now);
+            self.start(ticket, entry.request, entry.guess, false, &room, now);
             self.verdicts.push((ticket, Verdict::Dispatched));
         }
     }
@@ -467,7 +511,15 @@ impl Queue {
     }
 
     /// Records a dispatch.
-    fn start(&mut self, ticket: Ticket, request: Request, guess: Guess, room: &Room, now: Instant) {
+    fn start(
+        &mut self,
+        ticket: Ticket,
+        request: Request,
+        guess: Guess,
+        is_probe: bool,
+        room: &Room,
+        now: Instant,
+    ) {
         let load = self.load(request.class, room);
         let contended = self.contended.is_some_and(|last| last + SHARES > now);
         let charged = contended.then_some(self.period);
@@ -505,6 +557,7 @@ impl Queue {
                 begun: now,
                 load,
                 placed: false,
+                is_probe,
                 charged,
             },
         );
@@ -544,10 +597,10 @@ impl Queue {
         self.contended = Some(now);
     }
 
-    fn estimate_of(&mut self, class: Class) -> &mut Estimate {
+    fn forecast_of(&mut self, class: Class) -> &mut Forecast {
         match class {
-            Class::Urgent => &mut self.urgent_estimate,
-            Class::Interactive | Class::Batch => &mut self.estimate,
+            Class::Urgent => &mut self.urgent_forecast,
+            Class::Interactive | Class::Batch => &mut self.forecast,
         }
     }
 
@@ -566,7 +619,7 @@ impl Queue {
         let request = &entry.request;
         let outlook = self.outlook(entry, room, now);
         let line = self.lanes[request.class as usize].line(&request.tenant);
-        let ahead = line.map_or(Sum::default(), |line| line.ahead(&entry.key()));
+        let ahead = line.map_or(Sum::default(), |line| line.ahead(entry));
         let wait_s = outlook.wait_s(ahead);
         let by = |wait_s: f64, most: f64| now + seconds(wait_s * CAUTION + most) + WAY_BACK;
         if request
@@ -578,11 +631,12 @@ impl Queue {
         if seconds(wait_s) > longest_wait(request, &entry.guess) {
             return (wait_s, Some(Reason::Wait));
         }
-        let Some(line) = line else {
+        let Some(line) = line.filter(|line| line.has_promise_after(&entry.key())) else {
             return (wait_s, None);
         };
-        let (mut before, new) = (ahead, Sum::of(request, &entry.guess));
-        for later in line.entries().skip(ahead.entries as usize) {
+        let mut before = line.before(&entry.key());
+        let new = Sum::of(request, &entry.guess);
+        for later in line.entries().skip(before.entries as usize) {
             let mut with = before;
             with.add(new);
             let late =
@@ -646,7 +700,7 @@ impl Queue {
     }
 
     /// Makes room for one more request if the queue is full. It displaces a less urgent request of
-    /// the same tenant, or the newest one of the tenant that exceeds its share most.
+    /// the same tenant, or the newest one of the tenant, project or user that exceeds its share most.
     fn make_room(&mut self, entry: &Entry, room: &Room, now: Instant) -> Result<(), Reason> {
         let Some(displaced) = self.to_displace(&entry.request)? else {
             return Ok(());
@@ -680,15 +734,19 @@ impl Queue {
                 .rev()
                 .filter_map(|lane| lane.line(tenant));
             lines
-                .filter_map(Line::newest)
+                .filter_map(Line::most_dispensable)
                 .next()
                 .map(|entry| entry.ticket)
         };
         if let Some(own) = newest(&request.tenant, request.class as usize + 1) {
             return Ok(Some(own));
         }
+        let of_neighbour = || {
+            let line = self.lanes[request.class as usize].line(&request.tenant)?;
+            Some(line.gives_way_to(&request.sender)?.ticket)
+        };
         if own_full {
-            return Err(Reason::TenantFull);
+            return of_neighbour().map(Some).ok_or(Reason::TenantFull);
         }
         let over = |account: &Account| f64::from(account.waits) / account.weight;
         let most = self
@@ -700,7 +758,7 @@ impl Queue {
         if more {
             Ok(newest(tenant, 0))
         } else {
-            Err(Reason::Full)
+            of_neighbour().map(Some).ok_or(Reason::Full)
         }
     }
 

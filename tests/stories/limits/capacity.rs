@@ -240,6 +240,7 @@ fn request(class: Class, tenant: u64) -> queue::Request {
     queue::Request {
         class,
         tenant: name(format!("t{tenant}")),
+        sender: queue::Sender::default(),
         weight: 1,
         deadline: None,
         size: Size {

@@ -167,7 +167,9 @@ async fn wait_for_key(
         inference,
         request,
         client,
-        inference.running_per_key.wait(key, limit, patience),
+        inference
+            .running_per_key
+            .wait_as(key, user(request), limit, patience),
     )
     .await?;
     request.held.permit = Some(permit.map_err(|busy| Ended::Failed(Error::too_many(limit, busy)))?);
@@ -259,10 +261,25 @@ fn entry(request: &Admitted) -> queue::Request {
     queue::Request {
         class: urgency.class,
         tenant,
+        sender: queue::Sender {
+            project: caller.project.id.clone(),
+            user: user(request),
+        },
         weight: caller.weight,
         deadline: urgency.deadline.map(Instant::into_std),
         size,
     }
+}
+
+/// Tells the end users of waiting requests apart.
+fn user(request: &Admitted) -> Option<u64> {
+    request
+        .ctx
+        .user?
+        .0
+        .first_chunk()
+        .copied()
+        .map(u64::from_le_bytes)
 }
 
 fn enter(request: &mut Admitted, pass: Pass) -> Result<(), Ended> {

@@ -8,7 +8,7 @@
 //! them. The result is corrected by how the last jobs compared with their estimates; the spread of
 //! that comparison decides how much time a promise adds.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Weight that older observations keep with each new one, so that about the last thirty jobs count.
 /// With fewer, single long answers would dominate; with more, the estimate would lag behind changes
@@ -21,10 +21,6 @@ const DEVIATIONS: f64 = 2.5;
 
 /// Assumed spread for the first jobs, while nothing is known about it.
 const FIRST_DEVIATION: f64 = 0.2;
-
-/// After this time without a finished job, the estimate may be wrong, and one job is let through to
-/// learn from.
-const STALE: Duration = Duration::from_secs(10);
 
 /// What a job's time depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,8 +67,6 @@ pub struct Estimate {
     length: Mean,
     /// Actual time divided by estimated time.
     ratio: Mean,
-    /// When the last job ended.
-    last: Option<Instant>,
 }
 
 impl Estimate {
@@ -108,7 +102,7 @@ impl Estimate {
 
     /// Learns from a job that ended normally. `load` is the number of jobs on its replica while it
     /// ran; `raw` is its estimate before the correction.
-    pub fn learn(&mut self, size: Size, load: f64, raw: f64, lesson: &Lesson, now: Instant) {
+    pub fn learn(&mut self, size: Size, load: f64, raw: f64, lesson: &Lesson) {
         let answer = f64::from(lesson.answer_tokens) / f64::from(size.choices.max(1));
         self.prompt
             .learn(f64::from(size.prompt_tokens), lesson.first.as_secs_f64());
@@ -122,17 +116,35 @@ impl Estimate {
             self.ratio
                 .learn((lesson.whole.as_secs_f64() / raw).clamp(0.1, 10.0));
         }
-        self.last = Some(now);
     }
 
-    /// Whether the estimate is too old to refuse a request because of it. Returns true only once
-    /// until the next job should have ended.
-    pub fn is_stale(&mut self, now: Instant) -> bool {
-        let stale = self.last.is_none_or(|last| last + STALE <= now);
-        if stale {
-            self.last = Some(now);
+    /// How many times as long a job took as an answer of its actual length should. 1 if that is unknown.
+    pub fn slowness(&self, size: Size, load: f64, lesson: &Lesson) -> f64 {
+        let further = f64::from(lesson.answer_tokens) / f64::from(size.choices.max(1)) - 1.0;
+        let rest = match further > 0.0 {
+            true => self.token.at(load).map(|each| each * further),
+            false => Some(0.0),
+        };
+        match (self.prompt.at(f64::from(size.prompt_tokens)), rest) {
+            (Some(first), Some(rest)) if first + rest > 0.0 => {
+                lesson.whole.as_secs_f64() / (first + rest)
+            }
+            _ => 1.0,
         }
-        stale
+    }
+
+    /// Forgets how fast the workers are, but not how long the answers.
+    pub fn forget_times(&mut self) {
+        *self = Self {
+            used: self.used,
+            length: self.length,
+            ..Self::default()
+        };
+    }
+
+    /// Forgets how long the answers to such requests are.
+    pub fn forget_length(&mut self, size: Size) {
+        self.used[bits(size.max_tokens)] = Mean::default();
     }
 }
 
@@ -244,12 +256,12 @@ mod tests {
 
     #[test]
     fn it_learns_the_cost_of_prompts_answers_and_load_separately() {
-        let (mut estimate, now) = (Estimate::default(), Instant::now());
+        let mut estimate = Estimate::default();
         for i in 0..200u32 {
             let (prompt, answer, load) = (10 + i * 37 % 300, 2 + i * 13 % 60, f64::from(1 + i % 8));
             let size = size(prompt, 2 * answer);
             let raw = estimate.guess(size, load).raw;
-            estimate.learn(size, load, raw, &lesson(prompt, answer, load), now);
+            estimate.learn(size, load, raw, &lesson(prompt, answer, load));
         }
         for (prompt, answer, load) in [(10, 32, 1.0), (300, 32, 8.0), (1000, 63, 4.0)] {
             let guess = estimate.guess(size(prompt, 2 * answer), load);
@@ -270,9 +282,9 @@ mod tests {
 
     #[test]
     fn a_high_limit_does_not_mean_a_long_answer() {
-        let (mut estimate, now) = (Estimate::default(), Instant::now());
+        let mut estimate = Estimate::default();
         for _ in 0..50 {
-            estimate.learn(size(10, 100_000), 1.0, 0.0, &lesson(10, 50, 1.0), now);
+            estimate.learn(size(10, 100_000), 1.0, 0.0, &lesson(10, 50, 1.0));
         }
         near(estimate.guess(size(10, 100_000), 1.0).tokens, 60.0);
         near(estimate.guess(size(10, 20), 1.0).tokens, 30.0);
@@ -282,26 +294,17 @@ mod tests {
     #[test]
     fn varying_times_make_a_promise_longer() {
         let promise = |factors: &[f64]| {
-            let (mut estimate, now) = (Estimate::default(), Instant::now());
+            let mut estimate = Estimate::default();
             for i in 0..200 {
                 let mut lesson = lesson(100, 10, 1.0);
                 lesson.whole = lesson.whole.mul_f64(factors[i % factors.len()]);
                 lesson.first = lesson.first.mul_f64(factors[i % factors.len()]);
                 let raw = estimate.guess(size(100, 10), 1.0).raw;
-                estimate.learn(size(100, 10), 1.0, raw, &lesson, now);
+                estimate.learn(size(100, 10), 1.0, raw, &lesson);
             }
             let guess = estimate.guess(size(100, 10), 1.0);
             guess.most / guess.seconds
         };
         assert!(promise(&[1.0]) < 1.05 && promise(&[0.5, 1.5]) > 1.5);
-    }
-
-    #[test]
-    fn an_old_estimate_is_reported_as_stale_once() {
-        let (mut estimate, now) = (Estimate::default(), Instant::now());
-        assert!(estimate.is_stale(now) && !estimate.is_stale(now));
-        estimate.learn(size(1, 2), 1.0, 0.0, &lesson(1, 2, 1.0), now);
-        assert!(!estimate.is_stale(now + STALE / 2));
-        assert!(estimate.is_stale(now + STALE) && !estimate.is_stale(now + STALE));
     }
 }

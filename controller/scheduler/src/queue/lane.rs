@@ -1,5 +1,5 @@
-//! The waiting requests of one class, grouped by tenant. Within a tenant, the earliest deadline
-//! comes first, then the order of arrival. Knows nothing about the time or shares.
+//! The waiting requests of one class, grouped by tenant. `line` orders those of a tenant.
+//! Knows nothing about the time or shares.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use izar_common::id::TenantId;
 
 use super::estimate::Guess;
+use super::line::Line;
 use super::{Request, Ticket};
 
 /// Requests without a deadline are sorted as if they had this much time. It only affects the order:
@@ -28,7 +29,7 @@ pub struct Entry {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
     deadline: Instant,
-    ticket: Ticket,
+    pub ticket: Ticket,
 }
 
 impl Entry {
@@ -61,13 +62,28 @@ impl Sum {
             seconds: guess.seconds * f64::from(jobs),
         }
     }
+    pub fn over<'a>(entries: impl Iterator<Item = &'a Entry>) -> Self {
+        let mut sum = Self::default();
+        entries.for_each(|entry| sum.add(Self::of(&entry.request, &entry.guess)));
+        sum
+    }
+    /// The totals of this many average entries.
+    pub fn average(self, entries: u32) -> Self {
+        let part = f64::from(entries) / f64::from(self.entries.max(1));
+        Self {
+            entries,
+            jobs: (f64::from(self.jobs) * part).round() as u32,
+            tokens: self.tokens * part,
+            seconds: self.seconds * part,
+        }
+    }
     pub fn add(&mut self, other: Self) {
         self.entries += other.entries;
         self.jobs += other.jobs;
         self.tokens += other.tokens;
         self.seconds += other.seconds;
     }
-    fn take(&mut self, other: Self) {
+    pub fn take(&mut self, other: Self) {
         self.entries -= other.entries;
         self.jobs -= other.jobs;
         self.tokens -= other.tokens;
@@ -76,43 +92,6 @@ impl Sum {
             // Removes rounding errors.
             *self = Self::default();
         }
-    }
-}
-
-/// A tenant's entries of one class.
-#[derive(Debug, Default)]
-pub struct Line {
-    entries: BTreeMap<Key, Entry>,
-    sum: Sum,
-}
-
-impl Line {
-    /// Returns the entries in the order in which they will be dispatched.
-    pub fn entries(&self) -> impl Iterator<Item = &Entry> {
-        self.entries.values()
-    }
-    pub fn first(&self) -> Option<&Entry> {
-        self.entries.values().next()
-    }
-    /// Returns the entry that arrived last, whatever its deadline.
-    pub fn newest(&self) -> Option<&Entry> {
-        self.entries.values().max_by_key(|entry| entry.ticket)
-    }
-    /// Totals of the entries before a key.
-    pub fn ahead(&self, key: &Key) -> Sum {
-        // Most new entries come last; then nothing needs to be added up.
-        if self
-            .entries
-            .last_key_value()
-            .is_none_or(|(last, _)| last < key)
-        {
-            return self.sum;
-        }
-        let mut ahead = Sum::default();
-        self.entries
-            .range(..*key)
-            .for_each(|(_, entry)| ahead.add(Sum::of(&entry.request, &entry.guess)));
-        ahead
     }
 }
 
@@ -142,8 +121,22 @@ impl Lane {
         let sum = Sum::of(&entry.request, &entry.guess);
         self.sum.add(sum);
         let line = self.lines.entry(entry.request.tenant.clone()).or_default();
-        line.sum.add(sum);
-        line.entries.insert(entry.key(), entry);
+        line.put(entry);
+    }
+
+    /// See [`Line::pass_turn`].
+    pub fn pass_turn(&mut self, tenant: &TenantId) {
+        if let Some(line) = self.lines.get_mut(tenant) {
+            line.pass_turn();
+        }
+    }
+
+    /// Lets `revise` change the guess of each entry.
+    pub fn revise(&mut self, mut revise: impl FnMut(&mut Entry)) {
+        self.sum = Sum::default();
+        for line in self.lines.values_mut() {
+            self.sum.add(line.revise(&mut revise));
+        }
     }
 
     /// Panics if there is no such entry.
@@ -152,14 +145,9 @@ impl Lane {
             .lines
             .get_mut(tenant)
             .expect("a tenant with an entry has a line");
-        let entry = line
-            .entries
-            .remove(key)
-            .expect("the entry is in its tenant's line");
-        let sum = Sum::of(&entry.request, &entry.guess);
-        line.sum.take(sum);
-        self.sum.take(sum);
-        if line.entries.is_empty() {
+        let entry = line.take(key);
+        self.sum.take(Sum::of(&entry.request, &entry.guess));
+        if line.is_empty() {
             self.lines.remove(tenant);
         }
         entry

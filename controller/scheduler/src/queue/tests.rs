@@ -3,6 +3,9 @@
 
 use super::*;
 
+mod senders;
+mod stalls;
+
 const MS: Duration = Duration::from_millis(1);
 
 fn size(prompt_tokens: u32, max_tokens: u32) -> Size {
@@ -18,6 +21,7 @@ fn request(class: Class, tenant: &str) -> Request {
     Request {
         class,
         tenant,
+        sender: Sender::default(),
         weight: 1,
         deadline: None,
         size: size(10, 10),
@@ -37,15 +41,23 @@ fn room(free: u32) -> Room {
 fn taught(now: Instant) -> Queue {
     let mut queue = Queue::default();
     for load in [1.0, 2.0, 4.0, 8.0].repeat(30) {
-        let raw = queue.estimate.guess(size(10, 10), load).raw;
+        let job = Running {
+            request: request(Class::Interactive, "a"),
+            guess: queue.forecast.estimate.guess(size(10, 10), load),
+            begun: now,
+            load,
+            placed: true,
+            is_probe: false,
+            charged: None,
+        };
         let lesson = Lesson {
             answer_tokens: 10,
             first: 10 * MS,
             whole: 100 * MS,
         };
-        queue.estimate.learn(size(10, 10), load, raw, &lesson, now);
+        queue.forecast.ended(&job, Some(lesson), now);
     }
-    queue.urgent_estimate = queue.estimate.clone();
+    queue.urgent_forecast = queue.forecast.clone();
     queue
 }
 
@@ -621,6 +633,10 @@ mod overload {
                     let entry = Request {
                         class,
                         tenant: TenantId::new(tenant.name).unwrap(),
+                        sender: Sender {
+                            project: format!("p{}", seen.offered % 5 / 4).parse().unwrap(),
+                            user: Some(u64::from(seen.offered % 3)),
+                        },
                         weight: tenant.weight,
                         deadline,
                         size,
