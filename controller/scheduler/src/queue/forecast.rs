@@ -43,7 +43,7 @@ pub struct Forecast {
     stalls: u32,
     fast_jobs: u32,
     calm_jobs: u32,
-    /// The first refusal since the last probe.
+    /// The first refusal since the last probe ended.
     refused: Option<Instant>,
     running_probes: u32,
 }
@@ -53,8 +53,8 @@ impl Forecast {
     pub fn admit_probe(&mut self, now: Instant) -> bool {
         let is_stale = self.last.is_none_or(|last| last + STALE <= now);
         let is_due = self.calm_jobs < DOUBTED_JOBS
-            && *self.refused.get_or_insert(now) + PROBE_AFTER <= now
-            && self.running_probes == 0;
+            && self.running_probes == 0
+            && *self.refused.get_or_insert(now) + PROBE_AFTER <= now;
         if !is_stale && !is_due {
             return false;
         }
