@@ -228,6 +228,16 @@ level = "{level}"
         self.spawn(command, node);
     }
 
+    /// Like [`Site::start`], in a shell that first runs `script`.
+    pub fn start_after(&mut self, script: &str, stdin: Stdio, program: &str, node: &str) {
+        let mut command = Command::new("sh");
+        command
+            .arg("-ec")
+            .arg(format!(r#"{script}; exec "$0" "$@""#));
+        command.arg(crate::binaries::path(program)).stdin(stdin);
+        self.spawn(command, node);
+    }
+
     /// Like [`Site::start`], as a child of a service manager.
     pub fn start_under(&mut self, manager: &Manager, program: &str, node: &str) {
         self.spawn(manager.command(&crate::binaries::path(program)), node);

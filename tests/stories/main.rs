@@ -47,6 +47,7 @@ mod refusals;
 mod sampling;
 mod secrets;
 mod shared_prefixes;
+mod sick_daemons;
 mod slow_workers;
 mod stored_on_disk;
 mod strangers;

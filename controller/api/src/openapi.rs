@@ -361,6 +361,10 @@ fn bearer(text: &str) -> Value {
 pub fn operating(write_error: fn(&Error) -> Response<Body>) -> Vec<Route> {
     let get = |path, summary, errors| Route::get(path, summary, errors, write_error);
     let is_running = "Says whether the process is running";
+    let health = |path| Route {
+        other: Some((503, "One of the controller's loops hangs.")),
+        ..get(path, is_running, Errors::Never).text("text/plain", "ok\n")
+    };
     let readiness =
         json!({"ready": true, "available": false, "deployments": ["smollm2-135m"], "reasons": []});
     let missing = json!({"ready": false, "available": false, "deployments": [], "reasons": ["no leader is known"]});
@@ -370,8 +374,8 @@ pub fn operating(write_error: fn(&Error) -> Response<Body>) -> Vec<Route> {
         Errors::Never,
     );
     vec![
-        get("/healthz", is_running, Errors::Never).text("text/plain", "ok\n"),
-        get("/health", is_running, Errors::Never).text("text/plain", "ok\n"),
+        health("/healthz"),
+        health("/health"),
         Route {
             other: Some((503, "The controller cannot generate answers now.")),
             ..readyz.answers(vec![readiness, missing], &[])

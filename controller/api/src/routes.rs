@@ -10,6 +10,7 @@ use axum::routing::{get, post};
 use axum::{Extension, Router};
 use bytes::Bytes;
 use izar_cluster::metrics::Metrics;
+use izar_common::vitals;
 use izar_gateway::access::Access;
 use izar_gateway::dialect::Dialect;
 use izar_gateway::request::{self, Endpoint};
@@ -191,8 +192,14 @@ pub fn write_error(error: &Error) -> Response<Body> {
     openai::error::response(error, error.row().repeatable)
 }
 
-async fn health() -> &'static str {
-    "ok\n"
+/// Fails only for what a restart may mend, so never because of a missing quorum or model.
+async fn health() -> (StatusCode, String) {
+    let hanging = vitals::hanging();
+    if hanging.is_empty() {
+        return (StatusCode::OK, "ok\n".into());
+    }
+    let reason = format!("a loop hangs: {}\n", hanging.join(", "));
+    (StatusCode::SERVICE_UNAVAILABLE, reason)
 }
 
 /// Without an API key, only the status is returned, which is enough for load balancers. With a key,

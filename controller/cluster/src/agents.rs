@@ -8,9 +8,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
 
 use izar_common::blob::Store;
 use izar_common::chat::Job;
+use izar_common::clock::wall_ms;
 use izar_common::health::gpu::{Action, RepairOutcome};
 use izar_common::id::{DeploymentId, Hash, NodeId, TurnId, WorkerId};
 use izar_common::quic::Connection;
@@ -235,6 +237,17 @@ impl Agents {
     /// Returns a copy of what is known about all agents.
     pub fn fleet(&self) -> Fleet {
         self.inner.roster.fleet()
+    }
+
+    /// How many agents are connected, or have reported within this time.
+    pub fn heard_within(&self, time: Duration) -> usize {
+        let now_ms = wall_ms();
+        let is_recent = |at_ms| Duration::from_millis(now_ms.abs_diff(at_ms)) < time;
+        self.inner.roster.with_fleet(|fleet| {
+            let all = fleet.agents.values();
+            all.filter(|view| view.connected || is_recent(view.last_report_ms))
+                .count()
+        })
     }
 
     /// Forgets a disconnected agent; returns whether there was one.

@@ -183,6 +183,12 @@ impl Sites {
         self.link.is_some() && self.raft.leadership().borrow().here
     }
 
+    /// Whether this controller reaches one of the other site that can take its changes.
+    pub fn reaches_partner(&self) -> bool {
+        let link = self.link.as_ref();
+        link.is_some_and(|link| link.contacts.best().is_some())
+    }
+
     /// Fetches a model file from any controller of the partner, continuing where an earlier attempt stopped.
     pub async fn fetch(&self, file: &File) -> Result<(), Failure> {
         let (link, mut failure) = (self.link()?, Failure::Unreachable);

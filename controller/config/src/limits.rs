@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
-    /// Open connections of the API; further ones are closed at once. Default 8192. The limit of
-    /// open files must be higher.
+    /// Open connections of the API; further ones are closed at once. Default 8192. A low hard
+    /// limit of open files allows fewer.
     pub connections: usize,
     /// Open connections of the HTTPS listener from one address (for IPv6: from one /64 network);
     /// further ones are closed at once. Default 4096, so that a single address cannot take all of

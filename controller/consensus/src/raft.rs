@@ -67,7 +67,7 @@ use crate::texts::{self, Texts};
 pub use applier::observe;
 pub use behalf::on_behalf_of;
 pub use fingerprints::Fingerprints;
-pub use health::Hindrance;
+pub use health::{Hindrance, Progress};
 use inbox::Inbox;
 pub use log::Position;
 pub use log::{Kept, read as read_log};

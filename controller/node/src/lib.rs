@@ -2,7 +2,7 @@
 //! age it and replicate it.
 //!
 //! The daemon adds the APIs, and `tests/simulation` adds clients, so both run the same wiring. This crate
-//! decides nothing itself. It uses `izar-cluster` and the crates below that, and knows no requests.
+//! decides only who leads. It uses `izar-cluster` and the crates below that, and knows no requests.
 #![forbid(unsafe_code)]
 
 mod background;
@@ -13,6 +13,7 @@ mod keys;
 mod leadership;
 mod member;
 mod peers;
+mod succession;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -34,6 +35,7 @@ pub use cluster::Cluster;
 pub use keys::Keys;
 pub use member::Member;
 pub use peers::Answer;
+pub use succession::Succession;
 
 /// How long the last calls may take to be recorded at a stop.
 const LAST_CALLS: Duration = Duration::from_millis(500);
@@ -43,6 +45,7 @@ pub struct Node {
     pub member: Member,
     pub cluster: Cluster,
     pub dates: Dates,
+    pub succession: Succession,
     /// How far the fastest other clock is ahead of this one.
     pub clock_ahead_ms: Arc<AtomicU64>,
     /// The copies of the state that are on their way to other controllers.
@@ -101,10 +104,14 @@ impl Node {
         let watched_dates = dates.clone();
         problems.watch(Alarm::WrongClock, move || watched_dates.own_trouble());
 
+        let succession = Succession::new(member.raft.clone(), &cluster);
+        background.restarting("succession", succession.clone(), Succession::run);
+
         Ok(Self {
             member,
             cluster,
             dates,
+            succession,
             clock_ahead_ms,
             sending: rejoin::Sending::default(),
             background,

@@ -6,9 +6,10 @@ use std::time::Duration;
 use izar_admin_types::alerts::Alarm;
 use izar_cluster::problems::Problems;
 use izar_consensus::raft::reports::Secrets;
-use izar_consensus::raft::{HAND_OVER, Hindrance, Raft};
+use izar_consensus::raft::{Hindrance, Raft};
 use izar_inference::health::Health;
 use izar_inference::keys::Keys;
+use izar_node::Succession;
 
 /// The time between two checks, unless the configuration changes.
 const EVERY: Duration = Duration::from_secs(2);
@@ -21,6 +22,7 @@ pub struct Fitness {
     raft: Raft,
     keys: Arc<Keys>,
     master_key: String,
+    succession: Succession,
 }
 
 impl Fitness {
@@ -30,6 +32,7 @@ impl Fitness {
         keys: Arc<Keys>,
         health: Arc<Health>,
         secrets: Secrets,
+        succession: Succession,
         problems: &Problems,
     ) -> Self {
         let master_key = secrets.master_key.clone();
@@ -60,6 +63,7 @@ impl Fitness {
             raft,
             keys,
             master_key,
+            succession,
         }
     }
 
@@ -70,11 +74,8 @@ impl Fitness {
         let mut was_full = false;
         loop {
             self.keys.check_secrets(&self.master_key);
-            if self.keys.check_shared_pepper().is_err() {
-                // The other site would accept nothing from this leader.
-                let others: Vec<_> = raft.peers().into_iter().map(|peer| peer.node).collect();
-                raft.hand_over(HAND_OVER, &others).await;
-            }
+            self.succession
+                .set_other_pepper(self.keys.check_shared_pepper().is_err());
 
             raft.measure_room().await;
             let full = raft.full_disks();

@@ -10,10 +10,10 @@ use izar_admin_types::alerts::Alarm;
 use izar_cluster::agents::Agents;
 use izar_cluster::metrics::{Kind, Metrics};
 use izar_cluster::problems::Problems;
-use izar_common::disk;
 use izar_common::health::Machine;
 use izar_common::tls::Certificates;
 use izar_common::wire::level;
+use izar_common::{disk, logging};
 use tokio::sync::watch;
 
 /// Adds the metrics of this machine.
@@ -29,6 +29,10 @@ pub fn machine(metrics: &Metrics, certificates: Arc<Certificates>, disk: Arc<dis
             }
         },
     );
+    let help = "Log lines that this controller dropped, because its log was not read in time.";
+    metrics.number("izar_log_dropped_total", help, Kind::Counter, || {
+        logging::dropped() as f64
+    });
     let free = disk.clone();
     let help = "Free space on the disk with the data directory, at most a minute old.";
     metrics.numbers("izar_disk_free_bytes", help, Kind::Gauge, move |samples| {

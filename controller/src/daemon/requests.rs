@@ -87,6 +87,7 @@ impl Requests {
             handles.keys.clone(),
             handles.health.clone(),
             member.keys.names(),
+            node.succession.clone(),
             problems,
         );
         background.restarting("fitness", fitness, Fitness::run);

@@ -29,6 +29,16 @@ pub enum Hindrance {
     Stalled,
 }
 
+/// The last entries that have reached each stage on this member.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Progress {
+    /// A majority has it, which need not include this member, even if it leads.
+    pub committed: u64,
+    pub applied: u64,
+    /// The state on disk includes it.
+    pub saved: u64,
+}
+
 /// The results of the checks.
 #[derive(Debug, Default)]
 pub(super) struct Health {
@@ -46,6 +56,15 @@ impl Raft {
             Some(Hindrance::Stalled)
         } else {
             (!self.has_caught_up()).then_some(Hindrance::Starting)
+        }
+    }
+
+    /// How far this member is. It waits for neither the state nor the disk.
+    pub fn progress(&self) -> Progress {
+        Progress {
+            committed: self.reports.reach().announced,
+            applied: *self.applied.borrow(),
+            saved: *self.durable.reached.borrow(),
         }
     }
 

@@ -258,7 +258,7 @@ impl Disk {
         let file = descriptors::retry(|| options.open(&partial))?;
         let new = Database::builder()
             .set_cache_size(DATABASE_CACHE_BYTES)
-            .create_file(file)?;
+            .create_with_backend(redb::backends::FileBackend::new(file)?)?;
         let to = new.begin_write()?;
         copy_kept(&from, &to, self.dropping.take())?;
         to.open_table(META)?.insert(PURGED, &mark[..])?;

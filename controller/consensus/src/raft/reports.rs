@@ -1,5 +1,5 @@
 //! What members regularly tell each other besides Raft's messages: how far their logs are, what they know
-//! of the other one's past, the room on their disks, and the names of their secrets.
+//! of the other one's past, the room on their disks, the names of their secrets, and how fit they are to lead.
 //!
 //! An exchange carries a report each way, so a member that starts and its peers learn of each other at
 //! once. It takes part in Raft after the leader or all peers have answered, or after a short wait, so any
@@ -58,6 +58,22 @@ pub struct Report {
     pub secrets: Option<Secrets>,
     /// The sender's start has failed. Only `secrets` is set.
     pub has_failed: bool,
+    /// Older versions neither send nor read it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fitness: Option<Fitness>,
+}
+
+/// How well a member would do a leader's work.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Fitness {
+    /// It serves, keeps up with the log, and would not hand over at once.
+    pub can_lead: bool,
+    /// How many agents it hears.
+    pub agents: usize,
+    pub reaches_partner: bool,
+    /// How many members it cannot reach.
+    pub missing_peers: usize,
 }
 
 /// How far a member's log is.
@@ -89,6 +105,7 @@ pub struct Reports {
 struct Known {
     reach: Reach,
     secrets: Option<Secrets>,
+    fitness: Fitness,
     /// No log that is behind this position may be elected.
     floor: Position,
     /// Until when a member that has just started waits for reports.
@@ -160,6 +177,11 @@ impl Raft {
         self.reports.hurry();
     }
 
+    /// Sets the fitness that this member reports.
+    pub fn report_fitness(&self, fitness: Fitness) {
+        self.reports.known().fitness = fitness;
+    }
+
     /// The reports of the peers that can be reached, and of those whose last start has failed.
     pub fn peer_reports(&self) -> Vec<(NodeId, Arc<Report>)> {
         let (members, known) = (self.net.members(), self.reports.known());
@@ -207,6 +229,7 @@ impl Raft {
             room,
             secrets: known.secrets.clone(),
             has_failed: false,
+            fitness: Some(known.fitness),
         }
     }
 
