@@ -27,6 +27,7 @@ pub enum Bug {
     SkipsErasuresAfterRestore,
     SkipsResealing,
     ForgetsLostShipment,
+    UnfitLeaderStays,
 }
 
 /// Where a bug is planted.
@@ -83,6 +84,7 @@ impl Bug {
             Self::SkipsErasuresAfterRestore => Place::Code(&[Switch::SkipsErasuresAfterRestore]),
             Self::SkipsResealing => Place::Code(&[Switch::SkipsResealing]),
             Self::ForgetsLostShipment => Place::Code(&[Switch::ForgetsLostShipment]),
+            Self::UnfitLeaderStays => Place::Code(&[Switch::UnfitLeaderStays]),
         }
     }
 }

@@ -102,7 +102,7 @@ fn register(life: u8) -> izar_common::id::NodeId {
     name(&format!("register-{life}"))
 }
 
-async fn write_register(controller: &Controller) -> anyhow::Result<()> {
+pub async fn write_register(controller: &Controller) -> anyhow::Result<()> {
     let (site, began) = (controller.site, kernel::now());
     let (index, write) = {
         let mut ledger = ledger();

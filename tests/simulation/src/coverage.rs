@@ -6,6 +6,7 @@ use crate::commands;
 use crate::faults::{self, Fault};
 use crate::kernel::{disk, net};
 use crate::operator::{self, Task};
+use crate::sick::{self, Sickness};
 
 /// What the faults cause, and the log lines of the controllers' rare branches.
 const BRANCHES: &[&str] = &[
@@ -17,6 +18,7 @@ const BRANCHES: &[&str] = &[
     net::LATE,
     net::REPEATED,
     faults::OVERLOADED_START,
+    sick::HANDS_OVER,
     operator::restore::INTERRUPTED,
     "storage or state failed, the process ends",
     "the log is slow to record the commit index",
@@ -42,10 +44,14 @@ const BRANCHES: &[&str] = &[
 
 /// Prints the counts. Returns whether none is zero.
 pub fn print(counts: &BTreeMap<String, u64>) -> bool {
-    let groups: [(&str, Vec<String>); 4] = [
+    let groups: [(&str, Vec<String>); 5] = [
         (
             "faults",
             Fault::ALL.iter().map(|it| format!("{it:?}")).collect(),
+        ),
+        (
+            "sicknesses",
+            Sickness::ALL.iter().map(|it| format!("{it:?}")).collect(),
         ),
         (
             "procedures",

@@ -20,7 +20,7 @@ use crate::faults::{self, is_ready};
 use crate::ledger::{Look, ledger};
 use crate::trace::{self, fail, tell};
 use crate::world::{SITE_NAMES, ServerId, World};
-use crate::{clients, kernel};
+use crate::{clients, kernel, sick};
 
 /// How long the operator may need for the procedure that is under way. It can have many restarts.
 const FINISH_WITHIN: Duration = Duration::from_secs(300);
@@ -66,6 +66,11 @@ pub fn run(world: &World, operator: JoinHandle<()>, clients: JoinHandle<()>) {
         });
     }
     settle(world);
+    if world.plan.has_sick_phase {
+        sick::run(world);
+        await_service(world);
+        settle(world);
+    }
     // Everything is now said to be on disk, and erased texts to be gone from it.
     if rand::random_bool(0.3) {
         tell("all servers: power cut");

@@ -38,6 +38,8 @@ pub struct Plan {
     pub call_every: Duration,
     /// Whether some files are large enough to make the log drop entries that an absent controller needs.
     pub has_large_files: bool,
+    /// Whether a minority stays sick after the faults. That about doubles a history's length.
+    pub has_sick_phase: bool,
 }
 
 pub fn run(seed: u64, bug: Option<Bug>, is_verbose: bool) -> ! {
@@ -111,6 +113,7 @@ impl Plan {
             tasks: Task::ALL.choose_multiple(random, tasks).copied().collect(),
             call_every: Duration::from_millis(pick(random, &[60, 120, 120, 250])),
             has_large_files: random.random_bool(0.25),
+            has_sick_phase: random.random_bool(0.35),
         }
     }
 

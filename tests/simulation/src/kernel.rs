@@ -87,6 +87,7 @@ pub struct Troubles {
     pub load: Duration,
     /// A sync takes up to this much longer.
     pub slow_sync: Duration,
+    pub syncs_hang: bool,
     pub is_disk_full: bool,
     pub fails_next_sync: bool,
     /// The power fails at this many more changes to the disk.

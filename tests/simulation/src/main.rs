@@ -4,12 +4,14 @@
 //! runner ─ one process for each seed ─ history ─┬─ faults    strike the machines
 //!                                               ├─ operator  changes members, restores, replaces keys
 //!                                               ├─ clients   write and read, and note in the ledger what they are told
+//!                                               ├─ sick      keeps a minority sick, while the rest must work
 //!                                               └─ ending    ends the faults, and holds the sites to the ledger
 //!                         world: servers, each running a controller ─ kernel: threads, clocks, network, disks
 //! ```
 //! docs/reliability.md says what is checked, and what is left out.
 #![deny(unsafe_code)]
 
+mod agent;
 mod bugs;
 mod checks;
 mod clients;
@@ -23,6 +25,7 @@ mod kernel;
 mod ledger;
 mod operator;
 mod runner;
+mod sick;
 mod trace;
 mod world;
 

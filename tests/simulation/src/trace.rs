@@ -89,6 +89,11 @@ pub fn count(what: &str) {
     }
 }
 
+/// How often something was counted, or logged by a controller.
+pub fn counted(what: &str) -> u64 {
+    trace().counts.get(what).copied().unwrap_or(0)
+}
+
 /// Ends the history, because a promise is broken.
 pub fn fail(why: impl Display) -> ! {
     end(Some(why.to_string()))

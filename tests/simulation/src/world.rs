@@ -117,21 +117,8 @@ impl World {
         let ip = Ipv4Addr::new(10, site as u8, 0, raft_id as u8);
         let machine = kernel::with(|kernel| kernel.add_machine(&node, ip, self.plan.load));
 
-        let identity = name(&format!(
-            "izar://sim/{}/controller/{node}",
-            SITE_NAMES[site]
-        ));
-        in_the_past(|| pki::issue(Path::new("/pki"), &identity, &[], Path::new("/pki")));
-        install(machine, "/etc", None);
+        install_certificate(machine, site, "controller", &node);
         install(machine, "/var", None);
-        for (from, to) in [
-            ("ca.pem", "ca.pem"),
-            (&format!("{node}.pem"), "node.pem"),
-            (&format!("{node}.key"), "node.key"),
-        ] {
-            let content = std::fs::read(format!("/pki/{from}")).expect("it was just issued");
-            install(machine, &format!("/etc/{to}"), Some(&content));
-        }
         for number in 0..4 {
             let key = format!("{:02x}", 0xa0 + number).repeat(32);
             install(machine, &format!("/etc/key-{number}"), Some(key.as_bytes()));
@@ -374,6 +361,21 @@ impl Server {
             Exit::Failed(why) => trace::fail(format_args!("{name} fails on a working disk: {why}")),
             Exit::Aborted => trace::fail(format_args!("{name} aborts on a working disk")),
         }
+    }
+}
+
+/// Issues a node's certificate, and puts it into `/etc`.
+pub fn install_certificate(machine: MachineId, site: usize, role: &str, node: &str) {
+    let identity = name(&format!("izar://sim/{}/{role}/{node}", SITE_NAMES[site]));
+    in_the_past(|| pki::issue(Path::new("/pki"), &identity, &[], Path::new("/pki")));
+    install(machine, "/etc", None);
+    for (from, to) in [
+        ("ca.pem", "ca.pem"),
+        (&format!("{node}.pem"), "node.pem"),
+        (&format!("{node}.key"), "node.key"),
+    ] {
+        let content = std::fs::read(format!("/pki/{from}")).expect("it was just issued");
+        install(machine, &format!("/etc/{to}"), Some(&content));
     }
 }
 

@@ -151,6 +151,9 @@ fn write_at(
 }
 
 fn sync(file: c_int) -> Result<(), Errno> {
+    while with(|kernel| kernel.here().troubles.syncs_hang) {
+        threads::sleep(Duration::from_secs(1));
+    }
     threads::sleep(with(|kernel| {
         let machine = kernel.here();
         // A sync waits for several threads of the operating system.
