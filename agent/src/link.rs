@@ -34,9 +34,11 @@ use crate::backoff::Backoff;
 use crate::gpu::Gpus;
 use crate::worker::Workers;
 use crate::worker::files::Sources;
+use counts::Counts;
 use kept::Kept;
 use pixels::Pixels;
 
+mod counts;
 mod job;
 mod kept;
 mod pixels;
@@ -152,6 +154,7 @@ struct Parts {
     watched: Watched,
     gpus: Gpus,
     kept: Kept,
+    counts: Counts,
     pixels: Pixels,
     stop: CancellationToken,
     tasks: TaskTracker,
@@ -186,6 +189,7 @@ impl Link {
             watched,
             gpus,
             kept: Kept::default(),
+            counts: Counts::new(std::time::Instant::now()),
             pixels: Pixels::default(),
             stop: stop.clone(),
             tasks: tasks.clone(),
@@ -519,15 +523,7 @@ async fn take_jobs(parts: &Arc<Parts>, connection: &Connection) -> anyhow::Resul
         let (open, mut tx, mut rx) = connection.accept_bi().await?;
         match open {
             Open::Job | Open::WatchedJob => {
-                let served = job::serve(
-                    open,
-                    parts.workers.clone(),
-                    parts.kept.clone(),
-                    parts.pixels.clone(),
-                    connection.clone(),
-                    tx,
-                    rx,
-                );
+                let served = job::serve(open, parts.clone(), connection.clone(), tx, rx);
                 let stop = parts.stop.clone();
                 parts.jobs.spawn(tasks::job("agent-job", async move {
                     stop.run_until_cancelled(served).await
@@ -550,6 +546,12 @@ async fn take_jobs(parts: &Arc<Parts>, connection: &Connection) -> anyhow::Resul
             Open::Remedy => {
                 let ordered = job::remedy(parts.workers.clone(), connection.clone(), rx);
                 parts.tasks.spawn(tasks::job("remedy", ordered));
+            }
+            Open::Computed => {
+                parts.tasks.spawn(tasks::job(
+                    "computed",
+                    job::computed(parts.counts.clone(), connection.clone(), tx, rx),
+                ));
             }
             Open::Recall => {
                 parts.tasks.spawn(tasks::job(

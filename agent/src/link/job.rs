@@ -1,17 +1,20 @@
 //! The stream of one job: passes the job to its worker, the events back to the controller, and a
 //! cancellation to the worker. Also the streams on which another controller takes over a job.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use izar_common::chat::JobEvent;
 use izar_common::quic::{self, Connection, Receiver, Sender};
 use izar_common::wire::agent::{Recall, Recalled, Resume, Resumed, Submit};
+use izar_common::wire::computed::{ComputedReply, ComputedRequest};
 use izar_common::wire::faults::Origin;
 use izar_common::wire::handshake::Open;
 use izar_common::wire::{self, Tagged, Wire};
 
+use super::Parts;
+use super::counts::Counts;
 use super::kept::{GRACE, Kept};
-use super::pixels::Pixels;
 use crate::worker::{RunningJob, Workers};
 
 /// How long the job itself, and then its images, may take to arrive. The largest jobs are a few
@@ -29,13 +32,18 @@ const FLUSH_BYTES: usize = 64 << 10;
 /// lost, the job runs on for [`GRACE`], because another controller may take over its turn.
 pub(super) async fn serve(
     open: Open,
-    workers: Workers,
-    kept: Kept,
-    pixels: Pixels,
+    parts: Arc<Parts>,
     connection: Connection,
     mut tx: Sender,
     mut rx: Receiver,
 ) {
+    let Parts {
+        workers,
+        kept,
+        counts,
+        pixels,
+        ..
+    } = &*parts;
     let (Submit { worker, mut job }, origin) =
         match tokio::time::timeout(SUBMIT_LIMIT, receive(open, &mut rx)).await {
             Ok(Ok(submit)) => submit,
@@ -45,6 +53,7 @@ pub(super) async fn serve(
             }
             Err(_) => return quic::reset(&mut tx),
         };
+    let mut count = counts.begin(job.turn, job.choice, job.delivered.len());
     let fetching = pixels.fetch(&mut job, &mut tx, &mut rx);
     let Ok(fetched) = tokio::time::timeout(SUBMIT_LIMIT, fetching).await else {
         return quic::reset(&mut tx);
@@ -76,9 +85,11 @@ pub(super) async fn serve(
         }
     };
     let passed = pass_events(&job, &mut tx, &mut rx, |event| {
+        count.add(event);
         kept.push(&entry, event, Instant::now())
     })
     .await;
+    count.detach(Instant::now());
     match passed {
         Ok(true) => drop(tokio::time::timeout(LAST_WORDS, quic::stopped(&mut tx)).await),
         // The controller cancelled the job. Dropping `job` cancels it in the worker.
@@ -87,6 +98,7 @@ pub(super) async fn serve(
             let rest = async {
                 loop {
                     let event = job.next().await;
+                    count.add(&event);
                     kept.push(&entry, &event, Instant::now());
                     if event.is_last() {
                         return;
@@ -216,6 +228,14 @@ pub(super) async fn remedy(workers: Workers, connection: Connection, mut rx: Rec
         Ok(Err(error)) => connection.refuse_frame(&error),
         Err(_) => {}
     }
+}
+
+/// Tells the leader how many tokens some turns got here.
+pub(super) async fn computed(counts: Counts, connection: Connection, tx: Sender, rx: Receiver) {
+    reply(connection, tx, rx, |ComputedRequest(wanted)| {
+        ComputedReply(Tagged(counts.computed(&wanted.turns, Instant::now())))
+    })
+    .await;
 }
 
 /// Serves a stream that has one question and one answer.

@@ -39,6 +39,7 @@ mod logs;
 mod roster;
 mod scaling;
 mod session;
+mod settle;
 mod sleep;
 #[cfg(test)]
 mod tests;
@@ -114,6 +115,7 @@ impl Agents {
                 () = tasks::restarting("footprints", (), |()| footprints::run(&inner)) => {}
                 () = tasks::restarting("scaling", (), |()| scaling::run(&inner)) => {}
                 () = tasks::restarting("sick-workers", (), |()| inner.roster.treat()) => {}
+                () = tasks::restarting("settling", (), |()| settle::run(&inner)) => {}
                 () = inner.stop.cancelled() => {}
             }
         }));

@@ -13,6 +13,7 @@ mod outcome;
 mod pump;
 pub(crate) mod record;
 mod repeat;
+mod reservation;
 mod restore;
 mod turn;
 mod wait;

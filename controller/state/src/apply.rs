@@ -206,6 +206,7 @@ impl State {
             Command::OpenTurn(opening) => self.open_turn(step, opening),
             Command::CloseTurn { turn, outcome } => self.end_turn(step, proposer, *turn, outcome),
             Command::ResumeTurn { turn, key, origin } => self.resume_turn(step, *turn, key, origin),
+            Command::ReleaseTokens(release) => self.release_tokens(step, release),
             Command::CloseOrphans {
                 node,
                 before_incarnation,

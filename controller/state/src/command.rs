@@ -41,6 +41,7 @@ use crate::items::{self, Part};
 use crate::sites::Order;
 use crate::sites::merge::SharedRow;
 pub use crate::turns::Origin;
+use crate::turns::release::Release;
 use crate::turns::user::UserDigest;
 use crate::turns::{Course, Opening, Outcome, quota};
 use crate::{audit, retention};
@@ -293,6 +294,8 @@ pub enum Command {
         of: Named,
         name: Option<String>,
     },
+    /// Gives back the tokens that an abandoned turn cannot have used. Proposed by the leader.
+    ReleaseTokens(Tagged<Release>),
 }
 
 /// What a call does.
@@ -350,6 +353,7 @@ impl Command {
             | Command::StopBackground { .. }
             | Command::AdoptTurn(..)
             | Command::RemoveFilter(..) => FIRST,
+            Command::ReleaseTokens(_) => izar_common::wire::level::FOURTH,
             Command::PutFilter(filter) => filter.level(),
             Command::Sites(order) => order.level(),
             Command::History(_) => izar_common::wire::level::THIRD,

@@ -9,6 +9,7 @@ pub mod kept;
 pub mod last_use;
 mod lifecycle;
 pub mod quota;
+pub mod release;
 pub(crate) mod remote;
 pub mod rights;
 pub mod usage;
@@ -240,6 +241,8 @@ pub(crate) struct Turns {
     once: BTreeMap<Hash, TurnId>,
     /// The closed ones among them.
     kept: Kept,
+    /// Closed turns that still have their whole reservations.
+    unsettled: BTreeSet<TurnId>,
 }
 
 impl Turns {
@@ -264,6 +267,7 @@ impl Turns {
     fn forget(&mut self, ids: Vec<TurnId>) -> Vec<Remembered> {
         let forgotten: Vec<_> = ids.iter().filter_map(|id| self.by_id.remove(id)).collect();
         for remembered in &forgotten {
+            self.unsettled.remove(&remembered.turn.opening.turn);
             if let Some(once) = remembered.turn.opening.once {
                 self.once.remove(&once.name);
             }
@@ -383,6 +387,7 @@ impl Turns {
         remembered.turn.closed = None;
         self.closed.remove(&order);
         self.abandoned.remove(&order);
+        self.unsettled.remove(&id);
         self.kept.remove(&remembered.turn.opening.tenant, order);
     }
     /// Returns what a report of `proposer` changes about a turn's end; `None` if it is ignored.
@@ -443,9 +448,12 @@ impl Turns {
     }
     /// Puts a closed turn into the list from which it is forgotten one day.
     fn line_up(&mut self, id: TurnId) {
-        let Some(Remembered { turn, order, .. }) = self.by_id.get(&id) else {
+        let Some(remembered @ Remembered { turn, order, .. }) = self.by_id.get(&id) else {
             return;
         };
+        if remembered.is_unsettled() {
+            self.unsettled.insert(id);
+        }
         match &turn.closed {
             None => {}
             Some((at, _)) if turn.opening.once.is_some() => {

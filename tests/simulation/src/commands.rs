@@ -94,6 +94,7 @@ commands! {
     AdoptTurn => Drawn(Draw::adopt_turn),
     CountRequest => Drawn(Draw::count_request),
     CloseOrphans => Source::Controller,
+    ReleaseTokens => Drawn(Draw::release_tokens),
     Submit => Drawn(Draw::submit),
     SubmitForUser => Drawn(Draw::submit),
     StopBackground => Drawn(Draw::stop_background),

@@ -1,5 +1,6 @@
 //! The commands and rows of archived usage, display names and the last use of keys.
 
+use izar_common::wire::Tagged;
 use izar_state::access::tenants::Named;
 use izar_state::base::rows::Row;
 use izar_state::cluster::level::Program;
@@ -7,17 +8,26 @@ use izar_state::command::Command;
 use izar_state::sites::feed::Shipment;
 use izar_state::sites::merge::SharedRow;
 use izar_state::sites::{Life, Order};
+use izar_state::turns::release::Release;
 use izar_state::turns::usage::archive::Sheet;
 use izar_state::turns::usage::{Day, Spent, Tally};
 use izar_state::{State, fixture};
 
-use super::samples::name;
+use super::samples::{job, name};
 
 pub fn set_display_name() -> Command {
     Command::SetDisplayName {
         of: Named::Project(name("default"), name("default")),
         name: Some("心内科".into()),
     }
+}
+
+pub fn release_tokens() -> Command {
+    Command::ReleaseTokens(Tagged(Release {
+        turn: job().turn,
+        closing: 7,
+        most_tokens: 300,
+    }))
 }
 
 pub fn shipment() -> Box<Shipment> {

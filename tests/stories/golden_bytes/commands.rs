@@ -55,6 +55,7 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::CloseTurn { .. } => "close-turn",
         Command::ResumeTurn { .. } => "resume-turn",
         Command::CloseOrphans { .. } => "close-orphans",
+        Command::ReleaseTokens(_) => "release-tokens",
         Command::CompactLog { .. } => "compact-log",
         Command::PutTenant(_) => "put-tenant",
         Command::PutProject(_) => "put-project",
@@ -149,6 +150,7 @@ pub(super) fn commands(frames: &mut Frames) {
         .chain([tag_file()])
         .chain([super::scaling::scale()])
         .chain([super::bills::set_display_name()])
+        .chain([super::bills::release_tokens()])
         .chain([set_options(name("echo"))])
         .chain([Command::ClearCache(Some(name("bank")))])
         .chain([

@@ -27,6 +27,7 @@ use super::client::Client;
 use super::jobs::{RETRY_PAUSE, job, place_again, supply, watch};
 use super::outcome::{Ended, Totals};
 use super::record;
+use super::reservation::Reservation;
 use super::wait::Supply;
 use crate::Inference;
 use crate::admit::Admitted;
@@ -63,6 +64,7 @@ pub async fn pump(
     let silence = inference.limits.worker_silence();
     let mut killed = pin!(inference.kill.cancelled());
     let mut tick = pin!(tokio::time::sleep_until(pump.next_tick(client, silence)));
+    let mut reservation = Reservation::of(request);
     let mut rotation = 0;
     loop {
         // Polls a different choice first each time.
@@ -91,8 +93,21 @@ pub async fn pump(
             }
         };
         if request.caller.has_quota() && record::is_given_up(inference, request.ctx.turn) {
-            let reason = "another connection to the same answer has ended it".to_owned();
+            let reason = "another connection to the same answer has ended it, or it was abandoned"
+                .to_owned();
             return (Ended::Failed(Error::Interrupted { reason }), pump.totals());
+        }
+        match (&mut reservation, &happened) {
+            (Some(reservation), Happened::Event(Ok(JobEvent::Tokens { .. }))) => {
+                reservation.note_event()
+            }
+            (Some(reservation), Happened::Placed(Ok(_))) => {
+                if let Err(error) = Box::pin(reservation.confirm(inference, request.ctx.turn)).await
+                {
+                    return (Ended::Failed(error), pump.totals());
+                }
+            }
+            _ => {}
         }
         let ended = match happened {
             Happened::Event(event) => pump.event(at, event, client),

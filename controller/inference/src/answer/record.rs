@@ -325,13 +325,15 @@ async fn note_begin(
 
 /// Whether a turn is recorded as cancelled or failed. Several connections can read one turn, and the
 /// end of one of them returns the turn's share of the quotas; the others must not go on without it.
+/// The same holds once the leader has released the reservation of an abandoned turn.
 pub(super) fn is_given_up(inference: &Inference, turn: TurnId) -> bool {
     inference.raft.state().read(|state| {
         let closed = state.turn(&turn).and_then(|turn| turn.closed.as_ref());
-        matches!(
-            closed,
-            Some((_, Outcome::Cancelled { .. } | Outcome::Failed { .. }))
-        )
+        match closed {
+            Some((_, Outcome::Cancelled { .. } | Outcome::Failed { .. })) => true,
+            Some((_, Outcome::Abandoned)) => state.is_released(&turn),
+            Some((_, Outcome::Finished { .. })) | None => false,
+        }
     })
 }
 

@@ -6,6 +6,7 @@ use super::*;
 use crate::base::names::{Account, Day, Link, Nonce};
 use crate::base::text::{TextChange, TextId};
 use crate::conversations::background::{Background, Stop};
+use crate::turns::release::Release;
 use crate::turns::{Terms, quota};
 
 const CONTEXT: ContextId = ContextId(TurnId(1));
@@ -261,6 +262,37 @@ fn resuming_a_turn_never_lowers_its_bill() {
     assert_eq!(tokens(&state), 6 + 7, "the first attempt never reported");
     apply(&mut state, vec![resume(2), close(2)]);
     assert_eq!(tokens(&state), 6 + 5);
+}
+
+#[test]
+fn released_tokens_serve_others_and_must_be_reserved_again_to_resume() {
+    let mut twins = Twins::new(limited(Policy {
+        tokens_per_day: Some(11),
+        ..Policy::default()
+    }));
+    let release = |closing| {
+        Command::ReleaseTokens(izar_common::wire::Tagged(Release {
+            turn: TurnId(1),
+            closing,
+            most_tokens: 4,
+        }))
+    };
+    let report = Command::ReportProgram {
+        program: crate::cluster::level::Program::own(),
+        members: vec![name("c1")],
+    };
+    assert!(twins.accepts(report) && twins.accepts(open_on(1, 1, None)));
+    assert!(!twins.accepts(release(0)), "it still runs");
+    for command in [abandon(), resume(1), cancel(1, 0)] {
+        assert!(twins.accepts(command));
+    }
+    assert!(!twins.accepts(release(1)), "it has run again since");
+    assert!(!twins.accepts(open_on(2, 1, None)));
+
+    let (closing, _) = twins.state.unsettled_turns().next().unwrap();
+    assert!(twins.accepts(release(closing)));
+    assert_eq!(twins.state.unsettled_turns().count(), 0);
+    assert!(twins.accepts(open_on(2, 1, None)) && !twins.accepts(resume(1)));
 }
 
 #[test]

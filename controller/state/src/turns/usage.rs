@@ -1,8 +1,8 @@
 //! How much was used: one tally for each day, key and model.
 //!
 //! A turn reserves the most tokens that it can use when it opens, and returns the rest when it
-//! closes. If its controller dies, nobody knows what it used, so the reservation stays. Totals of
-//! keys and projects are derived from the tallies and never stored.
+//! closes. If its controller dies, the reservation stays until the agents have told how far it got
+//! (`release`). Totals of keys and projects are derived from the tallies and never stored.
 //!
 //! Recent tallies are in memory. Older ones are in the [`archive`], and [`gaps`] knows what neither has.
 

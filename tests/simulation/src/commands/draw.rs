@@ -27,8 +27,9 @@ use izar_state::items::objects::{self, Queue, SpaceId};
 use izar_state::items::{self, Class, Item, Kind, Part};
 use izar_state::sites::{self, Drill, Fault, Life};
 use izar_state::turns::quota::{Exceeded, Request};
+use izar_state::turns::release::Release;
 use izar_state::turns::user::UserDigest;
-use izar_state::turns::{Once, Opening};
+use izar_state::turns::{Once, Opening, Outcome};
 use izar_state::{Config, Credential, Deployment, Key, Project, State, Tenant, audit};
 use rand::seq::IteratorRandom;
 use rand::{random, random_range};
@@ -457,6 +458,29 @@ impl Draw {
             Command::ResumeTurn { turn, key, origin },
             Command::CloseTurn { turn, outcome },
         ])
+    }
+
+    /// Releases a part of an abandoned turn's reservation, or abandons a turn for the next time.
+    pub fn release_tokens(&self) -> Drawn {
+        let unsettled = |state: &State| {
+            let turns = state
+                .unsettled_turns()
+                .filter(|(_, it)| it.opening.project == self.project);
+            any(turns).map(|(closing, it)| Release {
+                turn: it.opening.turn,
+                closing,
+                most_tokens: random_range(0..=it.opening.terms.tokens),
+            })
+        };
+        if let Some(release) = self.state(unsettled) {
+            return one(Command::ReleaseTokens(Tagged(release)));
+        }
+        let opening = self.opening();
+        let abandon = Command::CloseTurn {
+            turn: opening.turn,
+            outcome: Outcome::Abandoned,
+        };
+        Some(vec![Command::OpenTurn(opening), abandon])
     }
 
     /// Charges enough days to fill the ledger, so that tallies are archived and come back.

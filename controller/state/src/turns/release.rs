@@ -1,0 +1,78 @@
+//! Releases what a closed turn still reserves although it cannot have been computed.
+//!
+//! A turn whose controller never reported keeps its whole reservation at first. The leader then asks
+//! the agents how far it got. That part stays reserved, because nobody knows what its client received.
+
+use izar_common::id::TurnId;
+use serde::{Deserialize, Serialize};
+
+use super::{Remembered, Turn};
+use crate::State;
+use crate::base::journal::Step;
+use crate::base::rejection::Rejection;
+
+/// Lowers a closed turn's reservation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Release {
+    pub turn: TurnId,
+    /// The number of the turn's closing. It changes if the turn is resumed, and may compute more.
+    pub closing: u64,
+    /// The most tokens that it can have used, including its prompt.
+    pub most_tokens: u64,
+}
+
+impl Remembered {
+    /// Whether it is closed, and still has its whole reservation.
+    pub(super) fn is_unsettled(&self) -> bool {
+        let spent = &self.bill.spent;
+        spent.reserved_tokens > 0
+            && self.turn.closed.is_some()
+            && spent.tokens() >= self.turn.opening.terms.tokens
+    }
+}
+
+impl State {
+    /// The closed turns that still have their whole reservations, with the numbers of their closings.
+    pub fn unsettled_turns(&self) -> impl Iterator<Item = (u64, &Turn)> {
+        let turns = self
+            .turns
+            .unsettled
+            .iter()
+            .filter_map(|id| self.turns.get(id));
+        // The tallies of an earlier life never change.
+        turns
+            .filter(|it| it.bill.life == self.spender())
+            .map(|it| (it.order, &it.turn))
+    }
+
+    /// Whether a turn has lost a part of its reservation without a report of its end.
+    pub fn is_released(&self, id: &TurnId) -> bool {
+        self.turns.get(id).is_some_and(|it| {
+            it.turn.closed.is_some() && it.bill.spent.reserved_tokens > 0 && !it.is_unsettled()
+        })
+    }
+
+    pub(crate) fn release_tokens(
+        &mut self,
+        step: &mut Step,
+        release: &Release,
+    ) -> Result<(), Rejection> {
+        let id = release.turn;
+        let is_meant = |it: &Remembered| {
+            it.is_unsettled() && it.order == release.closing && it.bill.life == self.spender()
+        };
+        if !self.turns.get(&id).is_some_and(is_meant) {
+            return Err(Rejection::UnknownTurn(id));
+        }
+        self.change_bill(step, id, |mut bill, _| {
+            let unreported = release.most_tokens.saturating_sub(bill.spent.used_tokens());
+            bill.spent.reserved_tokens = bill.spent.reserved_tokens.min(unreported);
+            bill
+        });
+        if let Some(turn) = self.turns.by_id.get(&id).filter(|it| !it.is_unsettled()) {
+            step.save(turn);
+            self.turns.unsettled.remove(&id);
+        }
+        Ok(())
+    }
+}
