@@ -2,7 +2,7 @@
 
     python3 tests/bench/levelling.py target/release/izar
 
-Starts its own cluster with the echo model. In each round, `izar bench api` sends plain and streamed chats of mixed
+Starts its own cluster with the echo model. In each round, `izar bench api` sends streams, and plain chats of mixed
 lengths. Meanwhile new end users of a project with a quota ask a new deployment, half of them disconnect, and the
 deployment is changed and removed. The first deployment's worker lives through the whole run.
 
@@ -56,7 +56,7 @@ class Cluster:
         return json.loads(subprocess.check_output([self.program, "--json", "--socket", socket, *words.split(), *paths]))
 
     def bench(self, requests: int, options: str) -> None:
-        words = f"bench api --warmup 0 --mixed --max-tokens 8 --requests {requests} {options} --ready-file"
+        words = f"bench api --warmup 0 --max-tokens 8 --requests {requests} {options} --ready-file"
         report = self.izar(words, self.folder / "ready.json")
         if report["errors"] or report["requests"] < requests:
             sys.exit(f"{report['requests']} of {requests} requests were answered: {report['errors']}")
@@ -92,7 +92,7 @@ class Cluster:
         self.izar(f"models deploy slow --name {model} --max-batch 2 --wait")
         with ThreadPoolExecutor(10) as pool:
             loads = [
-                pool.submit(self.bench, requests - own - streamed, f"--seed {number} --concurrency 64"),
+                pool.submit(self.bench, requests - own - streamed, f"--seed {number} --mixed --concurrency 64"),
                 pool.submit(self.bench, streamed, f"--seed {number} --stream --prefixes 8 --prefix-tokens 64"),
                 *(pool.submit(self.chat, model, one) for one in range(own)),
             ]
@@ -130,7 +130,9 @@ def measure(cluster: Cluster, rounds: int, each: int) -> bool:
         peak = max(sizes)
         reached = next(at for at, size in enumerate(sizes) if size * (1 + NOISE_SHARE) + NOISE_MIB >= peak)
         is_level = 3 * reached <= 2 * rounds
-        print(f"{name} {'levels off' if is_level else 'still grows'} at {peak:.0f} MiB, after {reached * each:,} requests")
+        print(
+            f"{name} {'levels off' if is_level else 'still grows'} at {peak:.0f} MiB, after {reached * each:,} requests"
+        )
         all_level &= is_level
     return all_level
 
@@ -144,7 +146,18 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="izar-levelling-") as temporary:
         folder = Path(temporary) / "cluster"
-        line = [options.izar, "dev", "--model", "echo", "--api-port", "0", "--controllers", options.controllers, "--dir", folder]
+        line = [
+            options.izar,
+            "dev",
+            "--model",
+            "echo",
+            "--api-port",
+            "0",
+            "--controllers",
+            options.controllers,
+            "--dir",
+            folder,
+        ]
         with subprocess.Popen(line, stdout=subprocess.DEVNULL) as dev:
             try:
                 until((folder / "ready.json").exists, "the cluster to start")

@@ -10,7 +10,12 @@ class OnePlace(Cluster):
     OPTIONS = "--echo-next-ms 20 --max-batch 1"
 
     def chat(self, key, user, max_tokens=3, **fields):
-        body = {"model": "echo", "messages": [{"role": "user", "content": "Hi"}], "user": user, "max_tokens": max_tokens}
+        body = {
+            "model": "echo",
+            "messages": [{"role": "user", "content": "Hi"}],
+            "user": user,
+            "max_tokens": max_tokens,
+        }
         headers = {"Authorization": f"Bearer {key['key']}"}
         url = f"{self.endpoints[0]}/v1/chat/completions"
         return self.http.stream("POST", url, headers=headers, json=body | fields, timeout=120)

@@ -20,7 +20,7 @@ class LostReservations(Cluster):
         return headers, (line for line in answer.iter_lines() if line)
 
     def reserved(self):
-        return sorted(line["reserved_tokens"] for line in self.izar("usage")["lines"] if line["reserved_tokens"])
+        return sorted(line["reserved_tokens"] for line in self.izar("usage")["usage"] if line["reserved_tokens"])
 
     def test_the_quota_gets_back_what_was_not_computed(self):
         until(lambda: self.izar("status")["level"] >= 4)
