@@ -99,6 +99,11 @@ fn test(list: Arc<List>, text: Option<String>, common: &Common) -> anyhow::Resul
         let trial = Trial::new(&list, side, text);
         report[name] = json!(trial);
         rows.push(vec![name.to_owned(), describe(&trial.hits), trial.passed]);
+        rows.extend(
+            trial
+                .hosted
+                .map(|sent| vec!["hosted".to_owned(), describe(&trial.hits), sent]),
+        );
     }
     show::print(common.json, &report, |_| match text {
         Some(_) => show::table(&["AS", "FOUND", "WHAT PASSES"], &rows),

@@ -9,7 +9,7 @@ import { number, size, t } from "./text.js";
 import { table } from "./views.js";
 
 /** @typedef {{project: string, version: string, bytes: number}} Summary */
-/** @typedef {{passed: string, hits: Hit[]}} Trial */
+/** @typedef {{passed: string, hosted?: string, hits: Hit[]}} Trial */
 
 const NUMBERS = ["id-number", "bank-card", "mobile-number", "email-address"];
 const EXAMPLE =
@@ -39,7 +39,7 @@ export function words(state, project) {
 function editor(state, project) {
   const path = `filters/${encodeURIComponent(project)}`;
   const hint = t(
-    "A heading is [NAME] and block, refuse, mask or flag. Each line below it is a term. [allow] lists exceptions.",
+    "A heading is [NAME] and block, refuse, mask, pseudonymize or flag. Each line below it is a term. [allow] lists exceptions.",
   );
   const terms = lines(t("Word list of {0}", project), "", {
     rows: 16,
@@ -121,7 +121,7 @@ function addNumbers(state, list) {
   const kinds = several(t("Personal numbers"), NUMBERS, NUMBERS);
   const verdict = choice(
     t("When one is found"),
-    ["mask", "block", "flag"].map((one) => [one, t(one)]),
+    ["mask", "pseudonymize", "block", "flag"].map((one) => [one, t(one)]),
   );
   const hint = h("small", { role: "status" }, t("People's names and postal addresses are not found."));
   function add() {
@@ -144,9 +144,14 @@ function addNumbers(state, list) {
 function outcome({ terms, numbers = [], warnings, input, output }) {
   /** @param {Trial} trial */
   const found = ({ hits }) => hits.map((hit) => h("div", null, `${hit.category}: ${t(hit.verdict)} × ${hit.count}`));
+  const rows = [
+    { ...input, as: t("a prompt") },
+    ...(input.hosted === undefined ? [] : [{ ...input, passed: input.hosted, as: t("a prompt to a hosted model") }]),
+    { ...output, as: t("an answer") },
+  ];
   return [
-    table(t("Terms in the list: {0}", number(terms)), { rows: [input, output] }, [
-      [t("As"), (row) => (row === input ? t("a prompt") : t("an answer"))],
+    table(t("Terms in the list: {0}", number(terms)), { rows }, [
+      [t("As"), (row) => row.as],
       [t("Found"), (row) => (row.hits.length > 0 ? found(row) : muted(t("nothing")))],
       [t("What passes"), (row) => row.passed || muted(t("nothing")), "wrap"],
     ]),

@@ -163,7 +163,9 @@ export const SENTENCES = {
   "a name has up to {0} bytes of letters, digits, `-` and `_`": "名称最多 {0} 字节，只能包含文字、数字、- 和 _",
   'put the reply between two `"`': "请给回复内容加半角双引号",
   "only `refuse` has a reply": "只有 refuse 可以带回复内容",
-  "{0} is not a verdict; use block, refuse, mask or flag": "{0}不是处置方式，请使用 block、refuse、mask 或 flag",
+  "{0} is not a verdict; use block, refuse, mask, pseudonymize or flag":
+    "{0}不是处置方式，请使用 block、refuse、mask、pseudonymize 或 flag",
+  "`pseudonymize` applies only to prompts; remove `output`": "pseudonymize 只作用于提示词，请删除 output",
   "this term is allowed in line {0}, so it would never be found; remove one of them":
     "第 {0} 行已把该词列为例外，它不会命中。请删除其中一处",
 };

@@ -3,8 +3,8 @@
 export default {
   "0 stops serving, but keeps the settings": "设为 0 即停止服务，但保留配置",
   "A first test": "首次试用",
-  "A heading is [NAME] and block, refuse, mask or flag. Each line below it is a term. [allow] lists exceptions.":
-    "标题行为 [名称] 加 block、refuse、mask 或 flag，其下每行一个词；[allow] 下列出例外。",
+  "A heading is [NAME] and block, refuse, mask, pseudonymize or flag. Each line below it is a term. [allow] lists exceptions.":
+    "标题行为 [名称] 加 block、refuse、mask、pseudonymize 或 flag，其下每行一个词；[allow] 下列出例外。",
   "A model's folder or GGUF file on {0}": "{0} 上的模型目录或 GGUF 文件",
   "A project's keys share its quota and its knowledge bases.": "同一项目的 API Key 共用配额和知识库。",
   "A request must satisfy the scope and quota of both the key and its project.":
@@ -561,6 +561,7 @@ export default {
   "You have no administrator role. Ask an administrator for one.": "您没有管理员角色，请联系管理员授权。",
   "Your session has ended. Sign in again.": "会话已结束，请重新登录。",
   "a prompt": "提示词",
+  "a prompt to a hosted model": "发往托管模型的提示词",
   "all": "全部",
   "an answer": "回答",
   "any": "不限",
@@ -685,6 +686,7 @@ export default {
   "block": "拦截",
   "refuse": "拒答",
   "mask": "打码",
+  "pseudonymize": "假名化",
   "flag": "标记",
   "id-number": "身份证号",
   "bank-card": "银行卡号",

@@ -85,6 +85,14 @@ class Numbers(Cluster):
             [unquote(shown) for shown in self.passed(quote(f"号{number}") for number in numbers)], expected
         )
 
+    def test_a_trial_shows_what_a_provider_gets(self):
+        (self.folder / "trial.txt").write_text("[a] pseudonymize mobile-number\n[b] mask email-address\n")
+        trial = self.izar(f"filters test {self.folder}/trial.txt {MOBILE},li@qq.com")
+        self.assertEqual(trial["input"]["passed"], f"{MOBILE},**@**.***")
+        self.assertRegex(trial["input"]["hosted"], r"^MOBILE1[a-z]{8},\[email[A-Z]{12}\]$")
+        self.assertEqual([hit["verdict"] for hit in trial["input"]["hits"]], ["pseudonymize", "mask"])
+        self.assertNotIn("hosted", trial["output"])
+
     def test_few_order_numbers_match(self):
         draw = random.Random(1)
         orders = ["".join(draw.choices("0123456789", k=draw.randint(12, 20))) for _ in range(5000)]
@@ -192,7 +200,7 @@ class Numbers(Cluster):
 
 
 class Level(unittest.TestCase):
-    def test_numbers_wait_until_every_controller_knows_them(self):
+    def test_numbers_and_placeholders_wait_until_every_controller_knows_them(self):
         bed, node = Changing(), "a-c1"
         self.addCleanup(bed.close)
         (bed.folder / node).mkdir()
@@ -208,6 +216,8 @@ class Level(unittest.TestCase):
         bed.izar(f"filters set ward {file}")
         file.write_text("[cards] block bank-card\n")
         self.assertRaisesRegex(Failure, "needs feature level 3", bed.izar, f"filters set ward {file}")
+        file.write_text("[cards] pseudonymize bank-card\n")
+        self.assertRaisesRegex(Failure, "needs feature level 4", bed.izar, f"filters set ward {file}")
         bed.izar("level release")
-        bed.until("level 3", lambda: bed.admin("level")["level"] >= 3)
+        bed.until("level 4", lambda: bed.admin("level")["level"] >= 4)
         bed.izar(f"filters set ward {file}")

@@ -3,11 +3,15 @@
 use std::sync::Arc;
 
 use izar_common::id::{Hash, ProjectId};
+use izar_common::seal::Namer;
 pub use izar_state::access::filters::Filter;
 pub use izar_state::filter::Hit;
-use izar_state::filter::{Findings, List, Screen, Side, Syntax, Verdict};
+use izar_state::filter::{Findings, Labels, List, Pseudonyms, Screen, Side, Syntax, Verdict};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+/// A request draws its own.
+const SAMPLE_TAG: u64 = 12_345_678_901;
 
 /// `GET /v1/filters`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -32,7 +36,11 @@ pub struct Summary {
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "admin_types.filters.Trial")]
 pub struct Trial {
+    /// A masked number has stars here, also where a model gets a label.
     pub passed: String,
+    /// What a provider gets, with made-up labels and placeholders. Only for a prompt, if the list pseudonymizes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hosted: Option<String>,
     pub hits: Vec<Hit>,
     /// The verdict that ends the request.
     pub stop: Option<Verdict>,
@@ -47,7 +55,23 @@ impl Trial {
         if stop.is_some() && side == Side::Input {
             passed.clear();
         }
+        let hosted = (side == Side::Input && list.pseudonymizes()).then(|| {
+            let labels = Labels::new(|number| Namer::new(b"sample").name(number));
+            let mut pseudonyms = Pseudonyms::new(SAMPLE_TAG);
+            findings = Findings::default();
+            Screen::new(list.clone(), side, Syntax::Plain).prompt(
+                text,
+                &labels,
+                Some(&mut pseudonyms),
+                &mut findings,
+            )
+        });
         let hits = findings.hits(list);
-        Self { passed, hits, stop }
+        Self {
+            passed,
+            hosted,
+            hits,
+            stop,
+        }
     }
 }

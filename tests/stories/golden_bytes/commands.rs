@@ -243,6 +243,19 @@ pub(super) fn commands(frames: &mut Frames) {
             ),
         );
     }
+
+    let mut course = Box::<Course>::default();
+    course.hits.push(Hit {
+        category: "names".into(),
+        verdict: Verdict::Pseudonymize,
+        count: 1,
+    });
+    let outcome = Outcome::Cancelled {
+        usage: usage(),
+        course,
+    };
+    let closed = batch(&origin, vec![Command::CloseTurn { turn, outcome }]);
+    frames.check("batch", "close-turn-pseudonymized", &closed);
 }
 
 pub fn audit_commands() -> [Command; 8] {

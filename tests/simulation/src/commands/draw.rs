@@ -195,7 +195,8 @@ impl Draw {
 
     pub fn put_filter(&self) -> Drawn {
         let numbers = if random::<bool>() { " bank-card" } else { "" };
-        let words = format!("[a] block{numbers}\nword{}\n", random::<u8>());
+        let verdict = any(["block", "block", "pseudonymize"])?;
+        let words = format!("[a] {verdict}{numbers}\nword{}\n", random::<u8>());
         one(Command::PutFilter(Filter::new(
             self.project.clone(),
             &words,
