@@ -77,6 +77,27 @@ class Knowledge(Cluster):
         for options, error in (("--project other", openai.NotFoundError), ("--operations search", openai.PermissionDeniedError)):
             self.assertRaises(error, read, client=self.openai(self.change(f"keys create {options}")))
 
+    def test_a_term_that_a_stored_cut_has_split_is_masked(self):
+        self.change("projects set cuts")
+        client = self.openai(self.change("keys create --project cuts"))
+        (self.folder / "cuts.txt").write_text("[names] mask\n欧阳夏丹\n")
+        self.change(f"filters set cuts {self.folder}/cuts.txt")
+        text = "".join(f"随访{bed}床欧阳夏丹" for bed in range(45))
+        for overlap in (0, 50):
+            store = client.vector_stores.create()
+            size = {"max_chunk_size_tokens": 100, "chunk_overlap_tokens": overlap}
+            file = add(client, store, ("a.txt", text.encode()), chunking_strategy={"type": "static", "static": size})
+            stored = client.vector_stores.files.content(file.id, vector_store_id=store.id)
+            self.assertTrue(any(one.text.endswith(tuple("欧阳夏")) for one in stored))
+
+            tool = {"type": "file_search", "vector_store_ids": [store.id], "max_num_results": 50}
+            answer = client.responses.create(
+                model="echo", input="随访", tools=[tool], max_output_tokens=16, include=["file_search_call.results"]
+            )
+            sources = [one.text for one in answer.output[0].results]
+            self.assertGreater(len(sources), 8)
+            self.assertNotRegex("|".join(sources), "[欧阳夏丹]")
+
     def test_other_projects_and_keys_without_the_scope_get_nothing(self):
         self.change("projects set other")
         client, stranger = self.openai(), self.openai(self.change("keys create --project other"))

@@ -48,6 +48,7 @@ mod symbols;
 mod table;
 #[cfg(test)]
 mod tests;
+mod wrapped;
 mod xls;
 mod xlsx;
 

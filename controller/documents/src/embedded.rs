@@ -10,6 +10,9 @@ use serde_json::value::RawValue;
 
 use crate::passage::Passage;
 
+/// How far the neighbours of a passage reach: 4,096 tokens of 16 bytes, with escapes and a heading.
+pub const NEIGHBOUR_BYTES: usize = 96 << 10;
+
 /// The passages of a document with their vectors.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Embedded {
@@ -72,6 +75,21 @@ pub fn spans(bytes: &[u8]) -> Result<Vec<Range<u32>>, Damaged> {
 /// Reads the bytes of one of the [`spans`].
 pub fn passage(bytes: &[u8]) -> Result<Passage, Damaged> {
     serde_json::from_slice(bytes).map_err(|_| Damaged)
+}
+
+/// The passage that ends right before one of the [`spans`], from the bytes up to that.
+pub fn previous(bytes: &[u8]) -> Option<Passage> {
+    // No text has this, because its quotes are escaped.
+    const START: &[u8] = br#"{"heading":"#;
+    let bytes = bytes.strip_suffix(b",")?;
+    let start = bytes.windows(START.len()).rposition(|part| part == START)?;
+    passage(&bytes[start..]).ok()
+}
+
+/// The passage that begins right after one of the [`spans`], from the bytes after that.
+pub fn next(bytes: &[u8]) -> Option<Passage> {
+    let reader = serde_json::Deserializer::from_slice(bytes.strip_prefix(b",")?);
+    reader.into_iter().next()?.ok()
 }
 
 fn split(bytes: &[u8]) -> Option<(&[u8], &[u8])> {

@@ -12,7 +12,8 @@
 //! - `reader`: runs `document`, `image` and `audio` in a confined process, because they pass files
 //!   from strangers to large libraries.
 //!
-//! Uses only `izar-common` and `izar-vision`. Everything but `reader` works on memory and blocks.
+//! Uses only `izar-common`, `izar-filter` and `izar-vision`. Everything but `reader` works on
+//! memory and blocks.
 #![forbid(unsafe_code)]
 
 pub mod attribute;

@@ -2,7 +2,11 @@
 //!
 //! A passage never spans two sections or two pages, so that it can be cited, and never mixes typed text
 //! with what a model has read. A paragraph that is too long is cut between sentences, and a sentence
-//! that is too long between words.
+//! that is too long between lines or words, but not inside a personal number.
+
+use std::ops::Range;
+
+use izar_filter::personal_numbers;
 
 use crate::document::Paragraph;
 
@@ -14,6 +18,9 @@ pub(crate) const HEADING_CHARS: usize = 120;
 
 /// No token is assumed to have more bytes. This spares counting those of very long texts.
 const TOKEN_BYTES: usize = 16;
+
+/// How far from a cut a number or an address may begin or end.
+const NUMBER_BYTES: usize = 96;
 
 /// How long passages are, in tokens.
 #[derive(Debug, Clone, Copy)]
@@ -70,8 +77,9 @@ pub fn split<E>(
             read_by,
             ..
         } = &section[0];
-        let skipped = heading.chars().count().saturating_sub(HEADING_CHARS);
-        let heading: String = heading.chars().skip(skipped).collect();
+        let kept = heading.char_indices().nth_back(HEADING_CHARS - 1);
+        let start = kept.map_or(0, |(at, _)| at);
+        let heading = heading[number_around(heading, start).start..].to_owned();
         let room = size
             .tokens
             .saturating_sub(count(&heading))
@@ -122,16 +130,38 @@ fn cut<'a, E>(
         });
     }
     let mut ends = sentence_ends(text);
-    let first = ends.next().unwrap_or_else(|| {
-        let space = text[..middle].rfind(' ').filter(|at| *at > middle / 2);
-        space.map_or(middle, |at| at + 1)
-    });
+    let first = ends.next().unwrap_or_else(|| word_end(text, middle));
     let mut start = 0;
     for end in [first].into_iter().chain(ends).chain([text.len()]) {
         cut(&text[start..end], room, count, take)?;
         start = end;
     }
     Ok(())
+}
+
+/// Where to cut a sentence, shortly before its `middle`.
+fn word_end(text: &str, middle: usize) -> usize {
+    let end = ['\n', ' ', '、', '，'].into_iter().find_map(|gap| {
+        let at = text[..middle].rfind(gap).filter(|at| *at > middle / 2)?;
+        Some(at + gap.len_utf8())
+    });
+    let number = number_around(text, end.unwrap_or(middle));
+    let mut sides = [number.start, number.end].into_iter();
+    sides
+        .find(|at| (1..text.len()).contains(at))
+        .unwrap_or(middle)
+}
+
+/// The personal number that a cut would split, or else the empty range at the cut.
+fn number_around(text: &str, cut: usize) -> Range<usize> {
+    let start = text.floor_char_boundary(cut.saturating_sub(NUMBER_BYTES));
+    let found = personal_numbers(&text[start..text.floor_char_boundary(cut + NUMBER_BYTES)]);
+    let mut spans = found
+        .into_iter()
+        .map(|(_, span)| start + span.start..start + span.end);
+    spans
+        .find(|span| span.start < cut && cut < span.end)
+        .unwrap_or(cut..cut)
 }
 
 /// Where sentences end, except for the last one. The point in `2.5 mg` ends none.
@@ -215,6 +245,28 @@ mod tests {
         let passages = texts(&[("", &text)], 30, 0);
         assert!(passages.iter().all(|text| text.chars().count() <= 30));
         assert_eq!(passages.concat(), text);
+    }
+
+    #[test]
+    fn no_cut_splits_a_personal_number() {
+        for number in [
+            "11010519491231002X",
+            "6222 0283 1923 9053 974",
+            "138 0013 8000",
+            "customer01@example.com",
+        ] {
+            for between in ["、", " ", "\n", ",", "和"] {
+                let text = format!("名单：{}", [number; 21].join(between));
+                for tokens in [25, 40, 77] {
+                    let passages = texts(&[("", &text)], tokens, 0);
+                    assert_eq!(
+                        passages.join("|").matches(number).count(),
+                        21,
+                        "{passages:?}"
+                    );
+                }
+            }
+        }
     }
 
     #[test]

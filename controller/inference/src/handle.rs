@@ -6,10 +6,11 @@ use izar_cluster::agents::Agents;
 use izar_cluster::audit::Audit;
 use izar_cluster::metrics::Metrics;
 use izar_cluster::sites::Sites;
-use izar_common::id::KeyId;
+use izar_common::id::{KeyId, ProjectId};
 use izar_common::seal::Pepper;
 use izar_config::limits::Limits;
 use izar_consensus::raft::Raft;
+use izar_state::filter::List;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -18,6 +19,7 @@ use crate::adapters::Adapters;
 use crate::budget::Budget;
 use crate::cache::Cache;
 use crate::contexts::Contexts;
+use crate::error::Error;
 use crate::guards::Guards;
 use crate::items::Items;
 use crate::keys::Keys;
@@ -69,5 +71,11 @@ impl Inference {
             () = self.queues.clone().run() => {}
             () = decoded::sweep(&self) => {}
         }
+    }
+
+    /// A project's word list, for keeping its values whole. It checks nothing.
+    pub async fn word_list(&self, project: &ProjectId) -> Result<Option<Arc<List>>, Error> {
+        let begun = self.word_lists.begin(&self.keys.config(), project).await?;
+        Ok(begun.map(|one| one.list))
     }
 }

@@ -21,6 +21,7 @@ mod grid;
 mod headings;
 mod layout;
 mod marks;
+mod narrow;
 mod notes;
 mod paint;
 mod rules;

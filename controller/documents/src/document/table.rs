@@ -13,6 +13,7 @@ mod evidence;
 mod head;
 mod labels;
 mod levels;
+mod numbers;
 mod record;
 mod words;
 mod writer;

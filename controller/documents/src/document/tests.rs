@@ -2,6 +2,7 @@
 
 mod exports;
 mod mail;
+mod numbers;
 mod ofd;
 mod office;
 mod pdf;

@@ -5,13 +5,15 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use izar_common::id::{ItemId, KeyId, TurnId};
-use izar_documents::embedded;
+use izar_documents::embedded::{self, NEIGHBOUR_BYTES};
+use izar_documents::passage::Passage;
 use izar_inference::error::Error;
 use izar_inference::input::Retrieval;
 use izar_inference::models::Served;
 use izar_inference::output::Source;
 use izar_search::{Filter, Found, Hit, Index, Query};
 use izar_state::State;
+use izar_state::filter::complete_passage;
 use izar_state::items::{Item, PART_BYTES};
 
 use super::indexes::{Stale, unavailable};
@@ -154,9 +156,9 @@ impl Lookup<'_> {
             id: ids[0].to_string(),
         })?;
         let span = hit.span.start as usize..hit.span.end as usize;
-        let (label, bytes) = tokio::try_join!(
+        let (label, passage) = tokio::try_join!(
             Document::of(self.knowledge, &found.reading, found.attributes.as_ref()),
-            self.read(&found.passages, span, last_part)
+            self.passage(&found.passages, span, last_part)
         )?;
         Ok(Source {
             file: file_of(&found.reading),
@@ -164,10 +166,39 @@ impl Lookup<'_> {
             filename: label.filename,
             attributes: label.attributes,
             score: hit.score,
-            passage: embedded::passage(&bytes).map_err(failed)?,
+            passage,
             is_titled: label.edition.is_some(),
             reranked: None,
         })
+    }
+
+    /// Reads a passage. If a cut has split a value of the project's word list, it gets the other part too,
+    /// because the list would find neither.
+    async fn passage(
+        &self,
+        item: &Item,
+        span: Range<usize>,
+        last_part: &mut LastPart,
+    ) -> Result<Passage, Error> {
+        let Some(list) = self.knowledge.inference.word_list(&item.project).await? else {
+            return embedded::passage(&self.read(item, span, last_part).await?).map_err(failed);
+        };
+        let start = span.start.saturating_sub(NEIGHBOUR_BYTES);
+        let end = (item.bytes as usize).clamp(span.end, span.end + NEIGHBOUR_BYTES);
+        let bytes = self.read(item, start..end, last_part).await?;
+        self.compute(move || {
+            let (before, rest) = bytes.split_at(span.start - start);
+            let (own, after) = rest.split_at(span.len());
+            let mut passage = embedded::passage(own).map_err(failed)?;
+            let [previous, next] =
+                [embedded::previous(before), embedded::next(after)].map(|other| {
+                    let same_section = other.filter(|other| other.heading == passage.heading);
+                    same_section.map(|other| other.text).unwrap_or_default()
+                });
+            passage.text = complete_passage(&list, &previous, &passage.text, &next);
+            Ok(passage)
+        })
+        .await?
     }
 
     /// Reads a range of an item's content, which may lie in several parts.

@@ -40,6 +40,7 @@ struct Page<'a> {
 
 /// Replaces the pieces of each table with one that holds it.
 pub(super) fn gather(pieces: &mut Vec<Piece>, rules: &Rules, gaps: &mut Gaps) {
+    super::narrow::join(pieces);
     let ends_in_digit = |piece: &&Piece| {
         let mut last = piece.text.chars().rev().take(6);
         last.any(|c| c.is_ascii_digit())

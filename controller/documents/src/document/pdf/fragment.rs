@@ -4,7 +4,8 @@ use std::ops::Range;
 
 use super::spans;
 use super::value::Kind;
-use crate::document::table::{Row, Table};
+use crate::document::table::{Cell, Row, Table};
+use crate::document::wrapped;
 
 #[derive(Debug, Default)]
 pub(super) struct Fragment {
@@ -78,6 +79,10 @@ impl Fragment {
         };
         let filled = || rest.cells.iter().filter(|cell| !cell.text.is_empty());
         let is_lost = |column| rest.at(column).is_some_and(|cell| cell.text.is_empty());
+        let ends_number = |end: &Cell| {
+            let above = start.at(end.columns.start);
+            above.is_some_and(|above| wrapped::join(&[&above.text, &end.text]).is_some())
+        };
         let is_rest = (is_lost(0)
             || start
                 .cells
@@ -85,7 +90,8 @@ impl Fragment {
                 .any(|cell| Kind::of(&cell.text).has_digits() && is_lost(cell.columns.start)))
             && 2 * filled().count() <= rest.cells.len() + 1
             && filled().all(|cell| {
-                self.full.contains(&cell.columns.start) && Kind::of(&cell.text) != Kind::Number
+                self.full.contains(&cell.columns.start)
+                    && (Kind::of(&cell.text) != Kind::Number || ends_number(cell))
             });
         if !is_rest || filled().next().is_none() {
             return;

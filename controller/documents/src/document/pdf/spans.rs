@@ -6,6 +6,7 @@ use hayro_interpret::kurbo::{Point, Rect};
 
 use super::fragment::Fragment;
 use crate::document::script::Script;
+use crate::document::wrapped;
 
 /// A wider gap is a space, and a gap between columns.
 const SPACE: f64 = 0.14;
@@ -378,6 +379,9 @@ fn is_cut_amount(start: &str, end: &str) -> bool {
 
 /// Continues a text on the next line.
 pub(super) fn append(text: &mut String, line: &str) {
+    if wrapped::continues_address(text, line) {
+        return text.push_str(line);
+    }
     if let Some(stem) = text
         .strip_suffix(['-', '‐', '–'])
         .filter(|stem| stem.ends_with(char::is_alphanumeric))

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::captions::{self, Captions};
 use super::evidence::{Body, Emphasis};
 use super::head::{Above, Basis, Head, Verdict, first, later};
-use super::{COLUMNS, Cell, Row, labels, levels, record, words};
+use super::{COLUMNS, Cell, Row, labels, levels, numbers, record, words};
 use crate::document::gaps::{Gap, Gaps};
 use crate::document::outline::Block;
 use crate::document::{Error, TEXT_BYTES};
@@ -19,6 +19,9 @@ const HELD_BYTES: usize = 32 << 20;
 
 /// The most rows of one cell that wait to become captions.
 const LONE_ROWS: usize = 32;
+
+/// The earlier rows that show whether single digits are boxes or columns.
+const ROWS_ABOVE: usize = 8;
 
 /// What applies to the next row of a table.
 #[derive(Debug, Clone, Default)]
@@ -90,6 +93,11 @@ impl Writer {
         if self.row_count > ROWS {
             return Err(Error::TooLarge("1,048,576 rows in a table"));
         }
+        let head = self.context.head.iter().flat_map(|head| &head.levels);
+        numbers::join(
+            &mut row,
+            head.chain(self.held.iter().rev().take(ROWS_ABOVE)),
+        );
         self.width = self.width.max(row.columns().end);
         captions::merge(&mut row, self.width);
         row.cells.shrink_to_fit();

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use hayro_interpret::kurbo::Rect;
+use izar_filter::NumberKind;
 
 use super::super::fragment::Fragment;
 use super::super::spans::{self, Piece};
@@ -10,6 +11,7 @@ use super::super::value::{self, Kind};
 use super::{Field, Grid};
 use crate::document::gaps::{Gap, Gaps};
 use crate::document::table::{Cell, Row};
+use crate::document::wrapped;
 
 /// The most rows of a head.
 const LEVELS: usize = 5;
@@ -87,7 +89,10 @@ impl Grid {
                 .iter()
                 .any(|shade| shade.contains(line.area.center()))
         });
-        let text = if self.is_wrapped(&field) {
+        let texts: Vec<_> = lines.iter().map(|line| &*line.text).collect();
+        let text = if let Some((NumberKind::Email, address)) = wrapped::join(&texts) {
+            address
+        } else if self.is_wrapped(&field) {
             // They may as well be two numbers that each fill the cell.
             let is_digits = |line: &Piece| line.text.bytes().all(|byte| byte.is_ascii_digit());
             let is_doubtful = lines
@@ -96,7 +101,6 @@ impl Grid {
             if is_doubtful {
                 gaps.add_page(Gap::Layout);
             }
-            let texts: Vec<_> = lines.iter().map(|line| &*line.text).collect();
             texts.join(if is_doubtful { " " } else { "" })
         } else {
             let paragraphs = spans::paragraphs(field.lines, self.xs[field.columns.end]);
