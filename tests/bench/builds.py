@@ -1,12 +1,14 @@
 """Compares the speed of two builds of Izar, measured in turns.
 
-    python3 tests/bench/builds.py OLD NEW [--rounds 5]
+    python3 tests/bench/builds.py OLD NEW [--rounds 5] [--word-list]
 
 OLD and NEW are folders with `izar`, `izar-controller` and `izar-agent`, such as `target/release` of two checkouts. OLD's
 `izar bench` puts the load on both. The table has the median of the rounds of each build and their ratio. For the API: the
 model `echo`, 64 connections, plain chat and streamed; requests per second, and per second of the controller's CPU time.
 For tokens: streams with a token every 2 ms. For sites: how fast one catches up on stored conversations after a cut, over a
 round trip of 50 ms, from the moment of contact. For the engine: the model of `izar dev`.
+
+With `--word-list`, the API's project masks 14,000 made-up terms and all kinds of personal numbers.
 """
 
 import argparse
@@ -18,6 +20,7 @@ import random
 import signal
 import socket
 import statistics
+import string
 import subprocess
 import sys
 import tempfile
@@ -29,6 +32,7 @@ from typing import Any
 STREAM_TOKENS = 128
 BACKLOG_TURNS = 20_000
 DIAL_EVERY_S = 2.25
+TERMS = 14_000
 
 
 @contextlib.contextmanager
@@ -70,10 +74,24 @@ def load(generator: Path, ready: Path, *options: object) -> dict[str, Any]:
     return report
 
 
-def measure_api(programs, generator, seconds):
+def set_word_list(programs: Path, folder: Path, controller: dict[str, Any]) -> None:
+    """Gives the project of `izar dev` a list whose terms are half Latin and half Chinese."""
+    draw = random.Random(1)
+    chinese = [chr(code) for code in range(0x4E00, 0x5E00)]
+    terms = ["".join(draw.choices(string.ascii_lowercase, k=8)) for _ in range(TERMS // 2)]
+    terms += ["".join(draw.choices(chinese, k=3)) for _ in range(TERMS // 2)]
+    file = folder / "words.txt"
+    file.write_text("\n".join(["[personal] mask id-number bank-card mobile-number email-address", *terms]))
+    line = [programs / "izar", "filters", "set", "default", file, "--socket", controller["admin_socket"]]
+    subprocess.run(line, stdout=subprocess.DEVNULL, check=True)
+
+
+def measure_api(programs: Path, generator: Path, seconds: int, has_word_list: bool) -> dict[str, float]:
     """The rates of the API, by name."""
     rates = {}
     with cluster(programs) as (ready, controller):
+        if has_word_list:
+            set_word_list(programs, ready.parent, controller)
         for name, more in (("chat", []), ("chat, streamed", ["--stream"])):
             report = load(generator, ready, "--pids", controller["pid"], "--duration", seconds, "--warmup", 1, *more)
             rates[f"{name}: requests/s"] = report["requests_per_s"]
@@ -144,6 +162,7 @@ def main():
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=int, default=5, help="duration of each load on the API")
     parser.add_argument("--only", choices=["api", "tokens", "sites", "engine"])
+    parser.add_argument("--word-list", action="store_true", help="measure the API with terms and numbers masked")
     options = parser.parse_args()
     found = {options.old: {}, options.new: {}}
     for turn in range(options.rounds):
@@ -151,7 +170,7 @@ def main():
         for programs in sorted(found, reverse=turn % 2 == 1, key=list(found).index):
             rates = {}
             if options.only in (None, "api"):
-                rates.update(measure_api(programs, options.old, options.seconds))
+                rates.update(measure_api(programs, options.old, options.seconds, options.word_list))
             if options.only in (None, "tokens"):
                 rates.update(measure_tokens(programs, options.old, options.seconds))
             if options.only in (None, "sites"):
