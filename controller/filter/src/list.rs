@@ -126,11 +126,6 @@ impl List {
         headings(text).any(|category| category.verdict == verdict)
     }
 
-    /// Whether a heading in the text of a list keeps anything in a prompt from a provider.
-    pub fn hides_input(text: &str) -> bool {
-        headings(text).any(|one| one.verdict != Verdict::Flag && one.side != Some(Side::Output))
-    }
-
     pub fn pseudonymizes(&self) -> bool {
         self.categories
             .iter()
