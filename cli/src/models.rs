@@ -157,6 +157,9 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
                 .put(&format!("/v1/aliases/{}", escape(&alias)), &body)
                 .await?;
             before.warn_if_similar(&alias);
+            if let Some(warning) = set["warning"].as_str() {
+                deploy::warn(warning);
+            }
             let was = before.find(&alias).and_then(|row| row["name"].as_str());
             show::print(common.json, &set, |_| match was {
                 None => format!("{alias} is an alias of {deployment}\n"),
@@ -334,7 +337,9 @@ fn human_deployments(deployments: &Deployments) -> String {
         for line in scaling::details(d) {
             rows.push(vec![String::new(), String::new(), String::new(), line]);
         }
-        if d.unplaced > 0 {
+        if let Some(failure) = deploy::failed_change(d) {
+            rows.push(vec![String::new(), String::new(), String::new(), failure]);
+        } else if d.unplaced > 0 {
             let why = if d.unmet.is_empty() {
                 format!("{} not placed", d.unplaced)
             } else {

@@ -124,13 +124,14 @@ function verdictOn(readOrder, controls) {
 }
 
 /** @param {Deployment & {fits: boolean | null, least_bytes: number | null}} plan */
-function verdict({ fits, least_bytes, quant, split, blocked, notes }) {
+function verdict({ fits, least_bytes, quant, split, blocked, notes, warnings = [] }) {
   return [
     fits === true && h("div", null, badge("fits"), " ", t("Every replica has a place.")),
     fits === false && h("div", { class: "error" }, t("It does not fit with these settings.")),
     fits === null && muted(t("This controller cannot tell whether it fits.")),
     least_bytes !== null && muted(t("In {0}, a replica needs at least {1} × {2}.", quant, split, size(least_bytes))),
     blocked && remark(blocked),
+    warnings.map((warning) => h("div", { class: "error" }, remark(warning))),
     notes.map(remark),
   ];
 }
@@ -164,8 +165,9 @@ export function fitTable(plan, bytes) {
 }
 
 /** @param {State} state @param {Deployment} deployed */
-export function report(state, { name, notes, blocked }) {
+export function report(state, { name, notes, blocked, warnings = [] }) {
   const unplaced = blocked && h("div", null, t("Not every replica has a place."), remark(blocked));
-  state.notify([t("Saved {0}.", name), unplaced, notes.map(remark)], Boolean(blocked));
+  const remarks = [...warnings, ...notes].map(remark);
+  state.notify([t("Saved {0}.", name), unplaced, remarks], Boolean(blocked) || warnings.length > 0);
   return state.refresh();
 }

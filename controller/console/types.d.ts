@@ -210,6 +210,7 @@ interface Deployment {
   };
   blocked: string;
   notes: string[];
+  warnings?: string[];
 }
 
 interface Route {

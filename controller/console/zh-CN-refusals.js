@@ -23,6 +23,16 @@ export const REFUSALS = {
   "it did not answer within {0} s": "{0} 秒内没有响应",
   "it is damaged, or was encrypted under another master key": "已损坏，或由其他主密钥加密",
 
+  // Warnings about a change.
+  "this stops the only replica of {0}, because there is no room for a second; it is unavailable until the new worker is ready":
+    "资源不足以同时运行新旧 worker，此变更会先停止 {0} 唯一的模型副本；新 worker 就绪前，服务将中断",
+  "this stops every replica of {0} at this site": "此变更会停止 {0} 在本站点的全部模型副本",
+  "{0} changes from {1} to {2}; requests that need the old kind will fail":
+    "{0} 将由{*1}变为{*2}，依赖原类型的请求将会失败",
+  "a chat model": "对话模型",
+  "a chat model with vision": "视觉对话模型",
+  "an embedding model": "向量模型",
+
   // Values in forms.
   "{0} is not a name: use 1 to 63 of a-z 0-9 . _ - and begin with a letter or digit":
     "{0}不能用作名称。请使用 1 至 63 个小写字母、数字或 . _ -，并以字母或数字开头",

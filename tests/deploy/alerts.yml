@@ -642,6 +642,16 @@ tests:
         exp_alerts:
           - exp_labels: {deployment: m, severity: warning}
             exp_annotations: {summary: "m has fewer replicas than it should"}
+  - interval: 1m
+    input_series:
+      - {series: 'izar_change_failed{node="c1",deployment="m"}', values: '0 0 1'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: IzarChangeFailed, exp_alerts: []}
+      - eval_time: 2m
+        alertname: IzarChangeFailed
+        exp_alerts:
+          - exp_labels: {deployment: m, severity: warning}
+            exp_annotations: {summary: "m cannot start since its last change"}
 
   - interval: 1m
     input_series:

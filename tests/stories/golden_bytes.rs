@@ -31,6 +31,7 @@ mod faults;
 pub mod histories;
 pub mod members;
 pub mod objects;
+pub mod rollouts;
 pub mod routes;
 pub mod samples;
 pub mod scaling;

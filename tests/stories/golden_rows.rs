@@ -29,7 +29,7 @@ use crate::golden_bytes::members::set_members;
 use crate::golden_bytes::samples::name;
 
 /// The kinds of rows, by the first byte of their keys.
-const KINDS: [&str; 56] = [
+const KINDS: [&str; 57] = [
     "head",
     "tenant",
     "project",
@@ -86,6 +86,7 @@ const KINDS: [&str; 56] = [
     "sheet",
     "usage-gaps",
     "last-use",
+    "rollout",
 ];
 
 fn file(row: &Row) -> PathBuf {
@@ -317,6 +318,8 @@ fn every_row_of_the_state_matches_its_golden_bytes() {
     );
     let of_scaling = crate::golden_bytes::scaling::rows().into_iter();
     rows.extend(of_scaling.filter(|row| KINDS[usize::from(row.key[0])] == "scaled"));
+    let of_rollouts = crate::golden_bytes::rollouts::rows().into_iter();
+    rows.extend(of_rollouts.filter(|row| KINDS[usize::from(row.key[0])] == "rollout"));
     let of_bills = crate::golden_bytes::bills::rows().into_iter();
     rows.extend(of_bills.filter(|row| {
         ["sheet", "usage-gaps", "last-use"].contains(&KINDS[usize::from(row.key[0])])

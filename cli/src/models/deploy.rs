@@ -153,6 +153,7 @@ pub async fn run(deploy: &Deploy, common: &Common) -> anyhow::Result<()> {
     }
     let admin = common.admin();
     let mut deployed: Deployed = admin.post("/v1/deployments", &deploy_body(deploy)).await?;
+    deployed.warnings.iter().for_each(|text| warn(text));
     warn_if_unintended(deploy, &deployed, &admin).await;
     if !common.json {
         show::print(false, &deployed, human_deployed)?;
@@ -182,6 +183,7 @@ async fn dry_run(deploy: &Deploy, common: &Common) -> anyhow::Result<()> {
     let plan: DeploymentPlan = admin
         .post("/v1/deployment-plan", &deploy_body(deploy))
         .await?;
+    plan.outcome.warnings.iter().for_each(|text| warn(text));
     warn_if_unintended(deploy, &plan.outcome, &admin).await;
     show::print(common.json, &plan, human_plan)?;
     ensure!(
@@ -190,6 +192,23 @@ async fn dry_run(deploy: &Deploy, common: &Common) -> anyhow::Result<()> {
         plan.outcome.deployment.name
     );
     Ok(())
+}
+
+pub fn warn(text: &str) {
+    eprintln!("warning: {}", crate::printable::text(text));
+}
+
+/// Says why the last change does not start, and what runs instead.
+pub fn failed_change(view: &DeploymentView) -> Option<String> {
+    let failure = view.failed_change.as_ref()?;
+    let sequel = match failure.reverted {
+        true => "the previous settings run until you deploy again",
+        false => "Izar keeps trying",
+    };
+    Some(format!(
+        "the last change cannot start ({}); {sequel}",
+        failure.reason
+    ))
 }
 
 fn warn_of_repeated_labels(labels: &[(String, String)]) {
@@ -343,7 +362,9 @@ fn human_state(view: &DeploymentView) -> String {
         ..
     } = view;
     let what = served(view);
-    if view.asleep {
+    if let Some(failure) = failed_change(view) {
+        format!("{name}: {failure}\n")
+    } else if view.asleep {
         format!("{name} is asleep; the next request loads {what}\n")
     } else if ready >= wanted {
         format!("{name} serves {what}\n")

@@ -10,6 +10,7 @@ use anyhow::{Context, bail};
 use izar_admin_types::{DeploymentView, Deployments, ReplicaState, ReplicaView};
 use izar_client::admin::Admin;
 
+use super::deploy;
 use crate::printable;
 
 const POLL: Duration = Duration::from_millis(200);
@@ -35,6 +36,14 @@ pub async fn until_ready(admin: &Admin, first: &DeploymentView) -> anyhow::Resul
                 let view = all.deployments.into_iter().find(|view| view.name == *name);
                 let view = view.with_context(|| format!("{name} was removed meanwhile"))?;
                 progress.print(&view);
+                if view
+                    .failed_change
+                    .as_ref()
+                    .is_some_and(|failure| failure.reverted)
+                    && let Some(why) = deploy::failed_change(&view)
+                {
+                    bail!("{name} is not ready: {why}");
+                }
                 if is_ready(&view) {
                     return Ok(view);
                 }
@@ -52,7 +61,7 @@ pub async fn until_ready(admin: &Admin, first: &DeploymentView) -> anyhow::Resul
                 >= limit
         {
             bail!(
-                "{name} is not ready: {why}\nIzar keeps trying; change the deployment, or run: izar models undeploy {name}"
+                "{name} is not ready: {why}\nIzar keeps trying, or restarts the previous workers if it has stopped any; change the deployment, or run: izar models undeploy {name}"
             );
         }
         tokio::time::sleep(POLL).await;

@@ -131,7 +131,18 @@ pub struct DeploymentView {
     /// Present if it scales with the load at this site.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scaling: Option<ScalingView>,
+    /// Present if its workers cannot start at this site since its last change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed_change: Option<FailedChange>,
     pub workers: Vec<ReplicaView>,
+}
+
+/// A saved change whose workers cannot start.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct FailedChange {
+    pub reason: String,
+    /// The previous workers were started again. Only deploying again makes another attempt.
+    pub reverted: bool,
 }
 
 /// How a deployment follows the load of this site.
@@ -174,6 +185,9 @@ pub struct Deployed {
     /// What the settings cost, such as precision or context.
     #[serde(default)]
     pub notes: Vec<String>,
+    /// Why requests may fail: the change stops the only replica, or serves another kind of model.
+    #[serde(default)]
+    pub warnings: Vec<String>,
 }
 
 /// What an order to deploy would do.

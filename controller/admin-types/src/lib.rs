@@ -52,8 +52,8 @@ use serde::{Deserialize, Serialize};
 
 pub use agents::{AgentDetail, AgentSummary, Agents, Standing, agent_state};
 pub use deployments::{
-    Begun, Change, Deployed, DeploymentPlan, DeploymentView, Deployments, ModelView, Models,
-    Options, Pruned, PrunedAgent, ReplicaState, ReplicaView, Sampling, ScalingView, Split,
+    Begun, Change, Deployed, DeploymentPlan, DeploymentView, Deployments, FailedChange, ModelView,
+    Models, Options, Pruned, PrunedAgent, ReplicaState, ReplicaView, Sampling, ScalingView, Split,
 };
 pub use old_names::WithOldNames;
 pub use requests::{Explained, REMEMBERED, Requests, Running, Stage, Story, TurnView, Turns};

@@ -90,7 +90,12 @@ pub fn measure(metrics: &Metrics, raft: &Raft, agents: &Agents) {
         }
     });
     type Count = fn(&Config, &Deployment) -> u32;
-    let replicas: [(&str, &str, Count); 2] = [
+    let counts: [(&str, &str, Count); 3] = [
+        (
+            "izar_change_failed",
+            "1 for a deployment whose workers cannot start since its last change.",
+            |config, deployment| config.failed_change(&deployment.id).is_some().into(),
+        ),
         (
             "izar_replicas_wanted",
             "Replicas that a deployment should have at its present load.",
@@ -102,7 +107,7 @@ pub fn measure(metrics: &Metrics, raft: &Raft, agents: &Agents) {
             Config::max_replicas,
         ),
     ];
-    for (name, help, count) in replicas {
+    for (name, help, count) in counts {
         let config = raft.config();
         metrics.numbers(name, help, Kind::Gauge, move |samples| {
             let config = config.borrow().clone();

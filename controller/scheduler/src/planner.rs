@@ -20,6 +20,7 @@ mod fit;
 mod groups;
 mod moves;
 mod outlook;
+pub mod rollouts;
 mod vacancies;
 
 use std::borrow::Cow;

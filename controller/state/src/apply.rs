@@ -177,6 +177,14 @@ impl State {
                 self.config.set_asleep(step, deployment, *asleep);
                 Ok(())
             }
+            Command::SetRollout {
+                deployment,
+                rollout,
+            } => {
+                let rollout = rollout.as_ref().map(|tagged| &tagged.0);
+                self.config.set_rollout(step, deployment, rollout);
+                Ok(())
+            }
             Command::Scale(change) => self.scale(step, change),
             Command::SetStanding { agent, standing } => self.set_standing(step, agent, *standing),
             Command::SetPlan { based_on, plan } => self.config.set_plan(step, *based_on, plan),

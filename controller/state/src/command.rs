@@ -34,6 +34,7 @@ use crate::deployments::Deployment;
 use crate::deployments::options::{DeploymentOptions, Options};
 use crate::deployments::plan::{Plan, Standing};
 use crate::deployments::repairs::Target;
+use crate::deployments::rollouts::Rollout;
 use crate::deployments::routes::Route;
 use crate::deployments::scaling::ScalingChange;
 use crate::erasures::Erasure;
@@ -296,6 +297,11 @@ pub enum Command {
     },
     /// Gives back the tokens that an abandoned turn cannot have used. Proposed by the leader.
     ReleaseTokens(Tagged<Release>),
+    /// Records how a deployment's changes have fared at this site; `None` forgets it.
+    SetRollout {
+        deployment: DeploymentId,
+        rollout: Option<Box<Tagged<Rollout>>>,
+    },
 }
 
 /// What a call does.
@@ -311,6 +317,14 @@ pub enum Effect {
 }
 
 impl Command {
+    pub fn set_rollout(deployment: DeploymentId, rollout: Option<Rollout>) -> Self {
+        let rollout = rollout.map(|rollout| Box::new(Tagged(rollout)));
+        Self::SetRollout {
+            deployment,
+            rollout,
+        }
+    }
+
     /// The feature level that a group must have before this may be proposed (`state/cluster/level`).
     ///
     /// There is no wildcard, so a new command or order does not compile until it has a level.
@@ -390,6 +404,7 @@ impl Command {
             | Command::SetProviderAccess { .. }
             | Command::SetRoute { .. } => izar_common::wire::level::THIRD,
             Command::SetSafeguards(new) => new.level(),
+            Command::SetRollout { .. } => izar_common::wire::level::FOURTH,
         }
     }
 
@@ -436,6 +451,7 @@ impl Command {
     pub fn is_local(&self) -> bool {
         match self {
             Command::Ageing(order) => order.is_local(),
+            Command::SetRollout { .. } => true,
             Command::History(_) | Command::Sites(Order::NoteRival(_) | Order::TakeBack(_)) => true,
             Command::Administer {
                 effect: Effect::Change(command),
@@ -465,6 +481,8 @@ impl Command {
         const NAME: usize = 64;
         /// A policy whose lists are as long as the admin socket allows.
         const POLICY: usize = 8 << 10;
+        /// Two deployments with all their labels and options, and a reason.
+        const ROLLOUT: usize = 20 << 10;
         let labels = |deployment: &Deployment| -> usize {
             deployment
                 .constraints
@@ -533,6 +551,7 @@ impl Command {
                         .sum::<usize>();
                     files + manifest.name.len() + manifest.architecture.len()
                 }
+                Command::SetRollout { .. } => ROLLOUT,
                 Command::Deploy(deployment) => labels(deployment),
                 Command::Redeploy { was, deployment } => FIXED + labels(was) + labels(deployment),
                 Command::SetPlan { plan, .. } => {

@@ -32,17 +32,19 @@ impl State {
         let mut routes = self.config.routes.clone();
         routes.retain(|name, _| !self.config.deployments.contains_key(name));
 
-        Config {
+        let mut snapshot = Config {
             deployments,
             elsewhere,
             aliases,
             routes,
             is_catching_up: self.is_catching_up(),
-            rolling: self.config.rolling(),
             applied: self.head.config_index,
             incarnation: self.head.incarnation,
             ..self.config.clone()
-        }
+        };
+        snapshot.revert_failed_changes();
+        snapshot.rolling = snapshot.rolling();
+        snapshot
     }
 
     /// Describes the rows that have no effect, because of changes at the other site or rows still in flight.

@@ -10,6 +10,7 @@ pub mod models;
 pub mod options;
 pub mod plan;
 pub mod repairs;
+pub mod rollouts;
 pub mod routes;
 pub mod scaling;
 
@@ -93,9 +94,10 @@ impl Deployment {
 }
 
 impl Config {
-    /// A deployment of either site.
+    /// A deployment of either site, as it is saved.
     pub fn any_deployment(&self, id: &DeploymentId) -> Option<&Deployment> {
-        self.deployments.get(id).or_else(|| self.elsewhere.get(id))
+        let here = self.deployments.get(id).map(|running| self.saved(running));
+        here.or_else(|| self.elsewhere.get(id))
     }
 
     /// Refuses a deployment that clashes with an alias or a route.
@@ -224,6 +226,7 @@ impl State {
             .ok_or_else(|| Rejection::UnknownDeployment(id.clone()))?;
         step.delete(&deployment);
         self.forget_options(step, id);
+        self.config.set_rollout(step, id, None);
         let deployment = deployment.id;
         self.audit(step, Event::Undeployed { deployment });
         Ok(())

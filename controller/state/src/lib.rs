@@ -238,6 +238,8 @@ pub struct Config {
     pub asleep: BTreeSet<DeploymentId>,
     /// Deployments that this site has scaled with their load.
     pub scaled: BTreeMap<DeploymentId, deployments::scaling::Scaled>,
+    /// The settings that last started at this site, and changes that did not.
+    pub rollouts: BTreeMap<DeploymentId, deployments::rollouts::Rollout>,
     pub aliases: BTreeMap<DeploymentId, DeploymentId>,
     pub routes: BTreeMap<DeploymentId, Tagged<deployments::routes::Route>>,
     pub standings: BTreeMap<NodeId, Standing>,
@@ -256,6 +258,8 @@ pub struct Config {
     /// Deployments that this site does not serve: they are limited to the other site, or their model has not
     /// arrived. Readers find neither them nor their aliases in the maps above.
     pub elsewhere: BTreeMap<DeploymentId, Deployment>,
+    /// Saved deployments whose workers cannot start. `deployments` has their previous settings instead.
+    pub reverted: BTreeMap<DeploymentId, Deployment>,
     /// This site takes no requests until it has its partner's rows.
     pub is_catching_up: bool,
     /// Deployments whose workers are being replaced by those of another revision.

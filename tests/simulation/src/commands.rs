@@ -80,6 +80,7 @@ commands! {
     SetOptions => Drawn(Draw::set_options),
     SetAsleep => Drawn(Draw::set_asleep),
     Scale => Drawn(Draw::scale),
+    SetRollout => Drawn(Draw::set_rollout),
     SetPlan => Drawn(Draw::set_plan),
     SetStanding => Clients,
     HoldGpu => Drawn(Draw::hold_gpu),

@@ -88,6 +88,7 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::Administer { .. } => "administer",
         Command::Expire => "expire",
         Command::SetOptions { .. } => "set-options",
+        Command::SetRollout { .. } => "set-rollout",
         Command::Scale(_) => "scale",
         Command::SetAsleep { .. } => "set-asleep",
         Command::UpdateMasterKeys(_) => "update-master-keys",
@@ -148,7 +149,7 @@ pub(super) fn commands(frames: &mut Frames) {
         .chain(item_commands())
         .chain(master_key_commands())
         .chain([tag_file()])
-        .chain([super::scaling::scale()])
+        .chain([super::scaling::scale(), super::rollouts::set_rollout()])
         .chain([super::bills::set_display_name()])
         .chain([super::bills::release_tokens()])
         .chain([set_options(name("echo"))])

@@ -34,6 +34,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "agent {{ $labels.agent }} is disconnected"
+      - alert: IzarChangeFailed
+        expr: max by (cluster, site, deployment) (izar_change_failed) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.deployment }} cannot start since its last change"
       - alert: IzarReplicasMissing
         expr: min by (cluster, site, deployment) (izar_replicas_missing) > 0
         for: 15m

@@ -234,7 +234,7 @@ fn missing_replicas(facts: &Facts<'_>, _: f64, found: &mut Findings) {
     }
 }
 
-/// A worker that keeps failing alternates between loading and waiting.
+/// A worker that keeps failing alternates between loading and waiting, and starts afresh after a move.
 fn failing_workers(facts: &Facts<'_>, _: f64, found: &mut Findings) {
     for place in facts.config.plan.workers.values() {
         if facts.is_missing(place.agent.as_str()) {
@@ -243,11 +243,21 @@ fn failing_workers(facts: &Facts<'_>, _: f64, found: &mut Findings) {
     }
     for (agent, view) in facts.connected() {
         for worker in view.workers() {
+            let is_starting = matches!(worker.state, WorkerState::Fetching | WorkerState::Loading);
+            let mut setbacks = facts.snapshot.fleet.setbacks(&worker.deployment);
             if worker.state == WorkerState::Backoff {
                 found.add(&worker.deployment, format!("{agent}: {}", worker.detail));
-            } else if worker.state == WorkerState::Loading && worker.restarts > 0 {
+            } else if is_starting && (worker.restarts > 0 || setbacks.next().is_some()) {
                 found.unknown.insert(worker.deployment.to_string(), None);
             }
+        }
+    }
+}
+
+fn failed_change(facts: &Facts<'_>, _: f64, found: &mut Findings) {
+    for id in facts.config.deployments.keys() {
+        if let Some(failure) = facts.config.failed_change(id) {
+            found.add(id, &failure.reason);
         }
     }
 }

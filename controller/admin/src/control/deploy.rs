@@ -3,6 +3,7 @@
 pub(super) mod draft;
 mod external;
 pub mod preview;
+mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,6 +19,7 @@ use izar_scheduler::sizing::{MAX_SPLIT, Open, best_precision};
 use izar_state::command::{Command, Rejection};
 use izar_state::deployments::Sampling;
 use izar_state::deployments::options::Options;
+use izar_state::deployments::rollouts::Rollout;
 use izar_state::{Config, Constraints, Deployment, Model, REPLICA_LIMIT};
 use izar_text::Defaults;
 use schemars::JsonSchema;
@@ -151,6 +153,9 @@ pub struct Undeployed {
 pub struct Alias {
     alias: String,
     deployment: String,
+    /// Present if the alias now stands for another kind of model.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -166,9 +171,26 @@ pub async fn deploy(
 ) -> Result<Json<Deployed>, Error> {
     let order = read(body).await?;
     let (fleet, level) = prepare(&control, &order).await?;
+    let before = control.current().await?;
+    let (wanted, _) = check_deployment(&order, &before, &fleet, level)?;
+    let new_options = order.options().over(&before.options_of(&wanted.id))?;
+    let retries = is_retry(&before, &wanted, &new_options);
+    let after = preview::with(&control, &before, &wanted, new_options);
+
     let Json(mut deployed) = control
         .redeploy(|config| check_deployment(&order, config, &fleet, level))
         .await?;
+    deployed.warnings = warnings::between(&before, &after, &fleet, &wanted.id);
+    if retries {
+        let afresh = before
+            .rollouts
+            .get(&wanted.id)
+            .map(Rollout::without_failure);
+        control
+            .order(Command::set_rollout(wanted.id.clone(), afresh))
+            .await?;
+        deployed.deployment = describe::deployment(&wanted, &after, &fleet);
+    }
 
     let was = &deployed.deployment.options;
     let changes = changed_options(was, &order.options().over(was)?);
@@ -185,6 +207,11 @@ pub async fn deploy(
         }
     }
     Ok(Json(deployed))
+}
+
+/// Whether an order repeats a change that this site has reverted, and asks for nothing else.
+fn is_retry(config: &Config, wanted: &Deployment, options: &Options) -> bool {
+    config.reverted.get(&wanted.id) == Some(wanted) && *config.options_of(&wanted.id) == *options
 }
 
 /// Makes the checks that have to wait for something. Returns the servers to plan for, and the feature level.
@@ -265,6 +292,13 @@ pub async fn set_alias(
     body: JsonBody<SetAlias>,
 ) -> Result<Json<Alias>, Error> {
     let (alias, order) = (check_name(&name)?, read(body).await?);
+    let config = control.current().await?;
+    let was = config
+        .aliases
+        .get(&alias)
+        .and_then(|id| config.deployments.get(id));
+    let both = was.zip(config.any_deployment(&order.deployment));
+    let warning = both.and_then(|(was, now)| warnings::other_kind(&config, &alias, was, now));
     let deployment = Some(order.deployment.clone());
     control
         .order(Command::SetAlias {
@@ -276,6 +310,7 @@ pub async fn set_alias(
     Ok(Json(Alias {
         alias: alias.into(),
         deployment: order.deployment.into(),
+        warning,
     }))
 }
 

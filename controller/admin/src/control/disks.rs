@@ -70,7 +70,9 @@ pub(super) async fn prune(Extract(control): Shared) -> Result<Json<Pruned>, Erro
 
     let is_used = |revision: &Hash| {
         let mut deployments = config.deployments.values().chain(config.elsewhere.values());
-        deployments.any(|deployment| deployment.uses(*revision))
+        deployments.any(|deployment| {
+            deployment.uses(*revision) || config.saved(deployment).uses(*revision)
+        })
     };
     let revisions = config.models.keys().copied();
     let freed: u64 = agents.iter().map(|agent| agent.freed_bytes).sum();

@@ -81,6 +81,7 @@ impl Control {
             created: was.is_none(),
             changes,
             notes,
+            warnings: Vec::new(),
             deployment: view,
         }))
     }

@@ -1,7 +1,7 @@
 //! Describes models and deployments: what is configured, compared with what agents report.
 
 use izar_admin_types::{
-    DeploymentView, ModelView, ReplicaState, ReplicaView, Sampling, ScalingView,
+    DeploymentView, FailedChange, ModelView, ReplicaState, ReplicaView, Sampling, ScalingView,
 };
 use izar_common::draft::Draft;
 use izar_common::engines::EngineKind;
@@ -21,7 +21,7 @@ pub fn model(model: &Model, config: &Config, received: impl Fn(&Hash) -> u64) ->
         .deployments
         .values()
         .chain(config.elsewhere.values())
-        .filter(|d| d.revision == model.revision);
+        .filter(|d| [d.revision, config.saved(d).revision].contains(&model.revision));
     let bytes = manifest.all_files().map(|file| file.bytes).sum();
     let bytes_here = manifest.all_files().map(|file| received(&file.hash)).sum();
     ModelView {
@@ -51,6 +51,13 @@ pub fn model(model: &Model, config: &Config, received: impl Fn(&Hash) -> u64) ->
 
 /// Describes a deployment: its settings, its place in the plan, and the agents' reports.
 pub fn deployment(wanted: &Deployment, config: &Config, fleet: &Fleet) -> DeploymentView {
+    let is_reverted = config.reverted.contains_key(&wanted.id);
+    let running = config
+        .deployments
+        .get(&wanted.id)
+        .filter(|_| is_reverted)
+        .unwrap_or(wanted);
+    let wanted = config.saved(wanted);
     let workers: Vec<ReplicaView> = config
         .plan
         .workers
@@ -100,13 +107,19 @@ pub fn deployment(wanted: &Deployment, config: &Config, fleet: &Fleet) -> Deploy
         aliases,
         unplaced: replicas.min(config.replicas(wanted)).saturating_sub(placed),
         asleep: config.asleep.contains(&wanted.id),
-        scaling: scaling(wanted, config, fleet).filter(|_| !is_elsewhere),
-        blocked: planner::blocked(config, fleet, wanted)
+        scaling: scaling(running, config, fleet).filter(|_| !is_elsewhere),
+        blocked: planner::blocked(config, fleet, running)
             .filter(|_| !is_elsewhere)
             .unwrap_or_default(),
-        unmet: planner::unmet(config, fleet, wanted)
+        unmet: planner::unmet(config, fleet, running)
             .filter(|_| !is_elsewhere)
             .unwrap_or_default(),
+        failed_change: config
+            .failed_change(&wanted.id)
+            .map(|failure| FailedChange {
+                reason: failure.reason.clone(),
+                reverted: is_reverted,
+            }),
         workers,
     }
 }

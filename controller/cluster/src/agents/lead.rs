@@ -10,6 +10,8 @@ use izar_common::events;
 use izar_common::health::gpu::RepairOutcome;
 use izar_common::id::NodeId;
 use izar_common::tasks;
+use izar_common::wire::level;
+use izar_scheduler::planner::rollouts::{Judge, Verdict};
 use izar_scheduler::planner::{self, Times};
 use izar_scheduler::{gpus, repairs};
 use izar_state::command::{Command, Rejection, Reply};
@@ -36,6 +38,7 @@ pub(super) async fn run(inner: &Inner) {
     let mut leadership = inner.raft.leadership();
     let mut config = inner.raft.config();
     let (mut leader_since_ms, mut orders) = (None, Orders::new());
+    let mut judge = Judge::default();
     loop {
         let here = leadership.borrow_and_update().here;
         leader_since_ms = if here {
@@ -52,7 +55,17 @@ pub(super) async fn run(inner: &Inner) {
                 now_ms: wall_ms(),
                 leader_since_ms,
             };
-            let wanted = tasks::blocking(move || planner::plan(&config, &fleet, times)).await;
+            let can_record = inner
+                .raft
+                .state()
+                .read(|state| state.level() >= level::FOURTH);
+            let (verdicts, wanted);
+            (judge, verdicts, wanted) = tasks::blocking(move || {
+                let verdicts = can_record.then(|| judge.decide(&config, &fleet, times.now_ms));
+                (judge, verdicts, planner::plan(&config, &fleet, times))
+            })
+            .await;
+            record_rollouts(inner, verdicts.unwrap_or_default()).await;
             if let Some(plan) = wanted {
                 propose(inner, plan).await;
             }
@@ -63,6 +76,7 @@ pub(super) async fn run(inner: &Inner) {
             tokio::time::sleep(pause).await;
         } else {
             orders.clear();
+            judge = Judge::default();
         }
         tokio::select! {
             changed = leadership.changed() => if changed.is_err() { return },
@@ -91,6 +105,20 @@ async fn propose(inner: &Inner, plan: izar_state::Plan) {
         }
         Err(unavailable) => {
             log::debug!(version, reason = unavailable.reason; "the plan was not committed")
+        }
+    }
+}
+
+/// After any failure, the next round decides again.
+async fn record_rollouts(inner: &Inner, verdicts: Vec<Verdict>) {
+    for (deployment, rollout) in verdicts {
+        let failure = rollout.as_ref().and_then(|rollout| rollout.failure.clone());
+        let command = Command::set_rollout(deployment.clone(), rollout);
+        if !matches!(inner.raft.propose(command).await, Ok(Reply::Done)) {
+            return;
+        }
+        if let Some(failure) = failure {
+            log::warn!(deployment:%, reverted = failure.is_reverted; "the workers of a changed deployment cannot start");
         }
     }
 }

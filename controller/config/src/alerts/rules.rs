@@ -42,6 +42,7 @@ pub const DEFAULTS: &[(&str, u64, Threshold)] = &[
     ("IzarAgentDown", 60, Threshold::None),
     ("IzarAgentCloned", 0, Threshold::None),
     ("IzarWorkersFail", 300, Threshold::None),
+    ("IzarChangeFailed", 0, Threshold::None),
     ("IzarReplicasMissing", 900, Threshold::None),
     ("IzarWorkerSlow", 300, Threshold::None),
     ("IzarWorkerFailsRequests", 0, Threshold::None),

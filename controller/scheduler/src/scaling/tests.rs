@@ -1,6 +1,7 @@
 //! Runs the scaler with the real planner and state, against agents that do what the plan says.
 
 mod moves;
+mod rollouts;
 
 use izar_common::id::{NodeId, WorkerId};
 use izar_common::wire::Tagged;
@@ -14,12 +15,14 @@ use super::*;
 use crate::fixture;
 
 const LOADING_S: u32 = 20;
+const FATAL_BATCH: u32 = 1000;
 
 /// A site that serves `m` with one to three replicas. Each needs one GPU, and has a batch of four.
 struct Site {
     state: State,
     fleet: Fleet,
     scaler: Scaler,
+    judge: planner::rollouts::Judge,
     leads: bool,
     queued: Vec<DeploymentId>,
     /// The GPUs of each agent. Its label `name` is its name.
@@ -27,6 +30,8 @@ struct Site {
     offers: Offers,
     /// The agents on which no worker starts.
     broken: Vec<NodeId>,
+    /// No worker starts with a batch of this size or more.
+    fatal_batch: u32,
     processes: BTreeMap<(WorkerId, NodeId), Process>,
     now_ms: u64,
     /// The requests for `m`, and how many of them a worker's cache holds.
@@ -67,6 +72,8 @@ impl Site {
             agents: names.zip(gpus.iter().copied()).collect(),
             offers: Offers::default(),
             broken: Vec::new(),
+            fatal_batch: FATAL_BATCH,
+            judge: Default::default(),
             processes: BTreeMap::new(),
             now_ms: 1 << 40,
             jobs: 0,
@@ -112,6 +119,10 @@ impl Site {
             self.now_ms += 1000;
             self.report();
             let config = self.state.config_snapshot();
+            for (id, rollout) in self.judge.decide(&config, &self.fleet, self.now_ms) {
+                self.apply(Command::set_rollout(id, rollout));
+            }
+            let config = self.state.config_snapshot();
             let times = Times {
                 now_ms: self.now_ms,
                 leader_since_ms: 0,
@@ -152,7 +163,9 @@ impl Site {
                     .entry((id.clone(), agent.clone()))
                     .or_default();
                 process.age_s += 1;
-                if place.agents().any(|agent| self.broken.contains(agent)) {
+                if place.engine.max_batch >= self.fatal_batch
+                    || place.agents().any(|agent| self.broken.contains(agent))
+                {
                     process.restart();
                 }
                 let said = match place.retiring_ms {

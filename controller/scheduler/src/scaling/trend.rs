@@ -90,11 +90,12 @@ impl Sample {
     pub fn take(config: &Config, fleet: &Fleet, deployment: &Deployment, has_queue: bool) -> Self {
         let mut sample = Self {
             wanted: config.replicas(deployment),
-            is_rolling: config.plan.workers.values().any(|place| {
-                place.deployment == deployment.id
-                    && place.retiring_ms.is_none()
-                    && !planner::is_twin(place, deployment)
-            }),
+            is_rolling: config.failed_change(&deployment.id).is_none()
+                && config.plan.workers.values().any(|place| {
+                    place.deployment == deployment.id
+                        && place.retiring_ms.is_none()
+                        && !planner::is_twin(place, deployment)
+                }),
             ..Self::default()
         };
         for worker in idle::workers(config, fleet, &deployment.id) {

@@ -113,6 +113,7 @@ impl State {
             }
             Command::Undeploy(id) => config.describe_deployment(id),
             Command::SetOptions { new, .. } => config.describe_options(&new.deployment),
+            Command::SetRollout { deployment, .. } => config.describe_rollout(deployment),
             Command::SetAlias { alias, .. } => config.describe_alias(alias),
             Command::SetRoute { name, .. } => config.describe_route(name),
             Command::SetStanding { agent, .. } => config.describe_standing(agent),

@@ -20,6 +20,10 @@ impl Config {
         json!(self.options_of(id))
     }
 
+    pub(crate) fn describe_rollout(&self, id: &DeploymentId) -> Value {
+        json!({"change_failed": self.failed_change(id).is_some()})
+    }
+
     pub(crate) fn describe_alias(&self, alias: &DeploymentId) -> Value {
         json!(self.aliases.get(alias))
     }

@@ -19,6 +19,7 @@ use izar_state::conversations::background::{Background, Stop};
 use izar_state::conversations::{Exchange, Link};
 use izar_state::deployments::options::{DeploymentOptions, Options};
 use izar_state::deployments::repairs::Target;
+use izar_state::deployments::rollouts::{Failure, Rollout};
 use izar_state::deployments::routes::Route;
 use izar_state::deployments::scaling::ScalingChange;
 use izar_state::erasures::Erasure;
@@ -346,6 +347,20 @@ impl Draw {
             })));
         }
         Some(commands)
+    }
+
+    pub fn set_rollout(&self) -> Drawn {
+        let proven = self.deployment()?.clone();
+        let failure = Failure {
+            of: proven.clone(),
+            reason: "out of memory".into(),
+            is_reverted: random(),
+        };
+        let failure = random::<bool>().then_some(Tagged(failure));
+        one(Command::set_rollout(
+            proven.id.clone(),
+            Some(Rollout { proven, failure }),
+        ))
     }
 
     /// There are no agents, so a plan has no workers.

@@ -126,6 +126,19 @@ static DEFINITIONS: &[Definition] = &[
         check: failing_workers,
     },
     Definition {
+        name: "IzarChangeFailed",
+        severity: Severity::Warning,
+        title: [
+            "A changed deployment cannot start",
+            "模型服务变更后无法启动",
+        ],
+        advice: [
+            "Run `izar models list` to see why, and correct or undo the change.",
+            "执行 `izar models list` 查看原因，然后修正或撤销变更。",
+        ],
+        check: failed_change,
+    },
+    Definition {
         name: "IzarReplicasMissing",
         severity: Severity::Warning,
         title: ["A deployment has too few replicas", "模型副本数量不足"],

@@ -14,10 +14,10 @@ use izar_sizing::Footprint;
 use izar_state::deployments::options::{DeploymentOptions, Options};
 use izar_state::{Config, Deployment};
 
-use super::{Deploy, changed_options, check_deployment, prepare};
+use super::{Deploy, changed_options, check_deployment, is_retry, prepare, warnings};
 use crate::control::error::Error;
 use crate::control::orders::{JsonBody, read};
-use crate::control::{Shared, redeploy};
+use crate::control::{Control, Shared, redeploy};
 use crate::describe;
 
 /// `POST /v1/deployment-plan`.
@@ -40,14 +40,8 @@ pub async fn plan(
         changes.extend(changed_options(&old_options, &options));
     }
 
-    let sites = &deployment.constraints.sites;
-    let is_here = sites.is_empty()
-        || control
-            .parts
-            .raft
-            .state()
-            .read(|state| sites.contains(state.site()));
-    let after = with(&config, &deployment, options, is_here);
+    let after = with(&control, &config, &deployment, options);
+    let is_here = after.deployments.contains_key(&deployment.id);
     let mut view = describe::deployment(&deployment, &after, &fleet);
 
     let engine = &deployment.engine;
@@ -75,12 +69,21 @@ pub async fn plan(
             created: was.is_none(),
             changes,
             notes,
+            warnings: warnings::between(&config, &after, &fleet, &deployment.id),
         },
     }))
 }
 
 /// The configuration after the order.
-fn with(config: &Config, deployment: &Deployment, options: Options, is_here: bool) -> Config {
+pub(super) fn with(
+    control: &Control,
+    config: &Config,
+    deployment: &Deployment,
+    options: Options,
+) -> Config {
+    let sites = &deployment.constraints.sites;
+    let state = control.parts.raft.state();
+    let is_here = sites.is_empty() || state.read(|state| sites.contains(state.site()));
     let mut after = config.clone();
     let id = &deployment.id;
     let (home, other) = match is_here {
@@ -89,6 +92,11 @@ fn with(config: &Config, deployment: &Deployment, options: Options, is_here: boo
     };
     other.remove(id);
     home.insert(id.clone(), deployment.clone());
+    after.reverted.remove(id);
+    if is_retry(config, deployment, &options) {
+        after.rollouts.remove(id);
+    }
+    after.revert_failed_changes();
     after.asleep.remove(id);
     after.scaled.remove(id);
     let options = DeploymentOptions {

@@ -30,7 +30,7 @@ pub(super) fn replicas<'a>(config: &'a Config, fleet: &Fleet) -> Replicas<'a> {
     let mut all = Replicas::new();
     for (worker, place) in &config.plan.workers {
         if let Some(wanted) = config.deployments.get(&place.deployment) {
-            let replica = describe::replica(worker, place, wanted, fleet);
+            let replica = describe::replica(worker, place, config.saved(wanted), fleet);
             all.entry(&place.deployment).or_default().push(replica);
         }
     }
@@ -82,7 +82,12 @@ pub(super) fn deployments(
         let mut all = replicas.get(&wanted.id).into_iter().flatten();
         let failing = all.find(|one| one.state != ReplicaState::Ready);
         let failing = failing.map(|one| format!("{}: {}; {}", one.worker, one.state, one.detail));
-        let why = failing.or_else(|| planner::unmet(config, &snapshot.fleet, wanted));
+        let change = config
+            .failed_change(&wanted.id)
+            .map(|failure| failure.reason.clone());
+        let why = failing
+            .or(change)
+            .or_else(|| planner::unmet(config, &snapshot.fleet, wanted));
         shorten(why.unwrap_or_default().trim_end_matches("; "))
     };
     let row = |wanted: &Deployment| {

@@ -1,0 +1,63 @@
+//! Warns of changes that make requests fail. It refuses nothing, because the operator may mean them.
+
+use izar_common::id::DeploymentId;
+use izar_common::manifest::Manifest;
+use izar_scheduler::fleet::Fleet;
+use izar_scheduler::planner::rollouts;
+use izar_state::{Config, Deployment};
+
+/// The warnings for the change of one deployment between two configurations.
+pub fn between(before: &Config, after: &Config, fleet: &Fleet, id: &DeploymentId) -> Vec<String> {
+    let was = before.deployments.get(id).or(before.elsewhere.get(id));
+    let now = after.deployments.get(id).or(after.elsewhere.get(id));
+    let kind = was
+        .zip(now)
+        .and_then(|(was, now)| other_kind(before, id, was, now));
+
+    let runs = |config: &Config| {
+        config
+            .deployments
+            .get(id)
+            .is_some_and(|one| one.replicas > 0)
+    };
+    let outage = match after.deployments.get(id) {
+        _ if !runs(before) => None,
+        Some(now) if runs(after) => rollouts::interrupts(after, fleet, now).then(|| format!(
+            "this stops the only replica of {id}, because there is no room for a second; it is unavailable until the new worker is ready"
+        )),
+        _ => Some(format!("this stops every replica of {id} at this site")),
+    };
+    kind.into_iter().chain(outage).collect()
+}
+
+/// Warns if `name` comes to stand for a model that answers other requests.
+pub fn other_kind(
+    config: &Config,
+    name: &DeploymentId,
+    was: &Deployment,
+    now: &Deployment,
+) -> Option<String> {
+    let old = kind(&config.models.get(&was.revision)?.manifest);
+    let new = kind(&config.models.get(&now.revision)?.manifest);
+    // Gaining vision takes nothing away.
+    (old != new && (old, new) != (CHAT, VISION)).then(|| {
+        format!("{name} changes from {old} to {new}; requests that need the old kind will fail")
+    })
+}
+
+const CHAT: &str = "a chat model";
+const VISION: &str = "a chat model with vision";
+
+fn kind(manifest: &Manifest) -> &'static str {
+    if manifest.is_speech() {
+        "a speech model"
+    } else if manifest.is_cross_encoder() {
+        "a reranker"
+    } else if manifest.is_encoder() {
+        "an embedding model"
+    } else if manifest.has_vision() {
+        VISION
+    } else {
+        CHAT
+    }
+}

@@ -1,0 +1,112 @@
+//! Changes whose workers cannot start.
+
+use super::*;
+
+fn with_batch(replicas: u32, max_batch: u32) -> Deployment {
+    let mut changed = deployment("m", replicas);
+    changed.engine.max_batch = max_batch;
+    changed
+}
+
+impl Site {
+    /// `None` unless the change has failed.
+    fn is_reverted(&self) -> Option<bool> {
+        let config = self.state.config_snapshot();
+        Some(config.failed_change(&name("m"))?.is_reverted)
+    }
+}
+
+#[test]
+fn an_outage_is_foretold_and_ends_with_the_previous_workers() {
+    for (gpus, replicas, is_down, is_reverted) in [
+        (1, 1, true, true),
+        (2, 2, false, true),
+        (2, 1, false, false),
+    ] {
+        let mut site = Site::new(&[gpus]);
+        site.apply(Command::Deploy(deployment("m", replicas)));
+        site.run(30);
+        let bad = with_batch(replicas, site.fatal_batch);
+        site.apply(Command::Deploy(bad.clone()));
+        let config = site.state.config_snapshot();
+        assert_eq!(
+            planner::rollouts::interrupts(&config, &site.fleet, &bad),
+            is_down
+        );
+        site.run(10);
+        assert_eq!(site.ready("m") == 0, is_down);
+        site.run(40);
+        assert_eq!(
+            (site.ready("m"), site.is_reverted()),
+            (replicas, Some(is_reverted))
+        );
+        assert_eq!(site.follow(600).len(), 1);
+        assert_eq!(
+            site.state.config_snapshot().any_deployment(&bad.id),
+            Some(&bad)
+        );
+    }
+}
+
+#[test]
+fn the_proven_settings_outlast_a_second_bad_change_and_a_restart() {
+    let mut site = Site::new(&[1]);
+    for max_batch in [site.fatal_batch, site.fatal_batch + 1] {
+        site.apply(Command::Deploy(with_batch(1, max_batch)));
+        site.run(12);
+    }
+    let rows = site.state.rows().map(|row| row.value);
+    site.state = State::from_rows(name("east"), site.state.applied(), rows).unwrap();
+    site.fleet = Fleet::new(site.now_ms);
+    site.run(50);
+    assert_eq!((site.ready("m"), site.is_reverted()), (1, Some(true)));
+
+    site.apply(Command::Deploy(with_batch(1, 7)));
+    site.run(40);
+    assert_eq!((site.ready("m"), site.is_reverted()), (1, None));
+    assert_eq!(
+        site.state.config_snapshot().rollouts["m"].proven,
+        with_batch(1, 7)
+    );
+    site.apply(Command::Undeploy(name("m")));
+    assert!(site.state.config_snapshot().rollouts.is_empty());
+}
+
+#[test]
+fn a_change_beside_the_previous_workers_succeeds_once_its_cause_is_gone() {
+    let mut site = Site::new(&[2]);
+    site.apply(Command::Deploy(with_batch(1, site.fatal_batch)));
+    site.run(20);
+    assert_eq!(site.is_reverted(), Some(false));
+    site.fatal_batch += 1;
+    site.run(30);
+    assert_eq!((site.servers().as_str(), site.is_reverted()), ("a1", None));
+}
+
+#[test]
+fn a_failed_change_does_not_stop_scaling() {
+    let mut site = Site::new(&[9]);
+    site.apply(Command::Deploy(with_batch(1, site.fatal_batch)));
+    site.jobs = 99;
+    assert_eq!(site.run(150), [2, 3]);
+    assert_eq!(site.ready("m"), 3);
+}
+
+#[test]
+fn a_change_of_a_stopped_deployment_is_reverted_too_but_not_for_one_broken_server() {
+    let mut too_large = with_batch(1, 7);
+    too_large.constraints.gpus = 9;
+    for (changed, is_reverted) in [
+        (too_large, Some(true)),
+        (with_batch(1, FATAL_BATCH), Some(true)),
+        (with_batch(1, 7), None),
+    ] {
+        let mut site = Site::new(&[1, 1, 1]);
+        site.apply(Command::Deploy(deployment("m", 0)));
+        site.run(20);
+        site.broken.push(name("a1"));
+        site.apply(Command::Deploy(changed));
+        site.run(70);
+        assert_eq!((site.ready("m"), site.is_reverted()), (1, is_reverted));
+    }
+}

@@ -1,0 +1,34 @@
+//! The command and the row of a change that has failed.
+
+use izar_common::wire::Tagged;
+use izar_state::base::rows::Row;
+use izar_state::command::Command;
+use izar_state::deployments::rollouts::{Failure, Rollout};
+use izar_state::{State, fixture};
+
+use super::samples::name;
+
+pub fn set_rollout() -> Command {
+    let mut changed = fixture::deployment(1);
+    changed.engine.draft = Some(izar_common::draft::Draft::Ngram);
+    let rollout = Rollout {
+        proven: fixture::deployment(1),
+        failure: Some(Tagged(Failure {
+            of: changed,
+            reason: "a1: out of memory".into(),
+            is_reverted: true,
+        })),
+    };
+    Command::set_rollout(name("m"), Some(rollout))
+}
+
+pub fn rows() -> Vec<Row> {
+    let commands = vec![
+        Command::RegisterModel(fixture::manifest()),
+        Command::Deploy(fixture::deployment(1)),
+        set_rollout(),
+    ];
+    let mut state = State::new(name("east"));
+    fixture::apply(&mut state, commands);
+    state.rows().collect()
+}
