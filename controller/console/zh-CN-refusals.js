@@ -29,9 +29,7 @@ export const REFUSALS = {
   "this stops every replica of {0} at this site": "此变更会停止 {0} 在本站点的全部模型副本",
   "{0} changes from {1} to {2}; requests that need the old kind will fail":
     "{0} 将由{*1}变为{*2}，依赖原类型的请求将会失败",
-  "a chat model": "对话模型",
-  "a chat model with vision": "视觉对话模型",
-  "an embedding model": "向量模型",
+  "a model with vision": "视觉模型",
 
   // Values in forms.
   "{0} is not a name: use 1 to 63 of a-z 0-9 . _ - and begin with a letter or digit":

@@ -53,4 +53,4 @@ class FailedStarts(Mocked):
         self.assertIn("stops every replica", self.warnings("models deploy chat --replicas 0 --dry-run"))
         self.izar("models alias desk echo")
         for words in ("deploy vectors --name chat --dry-run", "deploy vectors --name chat", "alias desk chat"):
-            self.assertRegex(self.warnings(f"models {words}"), "warning: .* from a chat model to an embedding model")
+            self.assertRegex(self.warnings(f"models {words}"), "warning: .* from a language model to an embedder")

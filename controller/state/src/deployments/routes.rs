@@ -231,7 +231,8 @@ impl Config {
         Ok(())
     }
 
-    fn kind_of(&self, revision: Hash) -> &'static str {
+    /// Names the kind of a model, for people.
+    pub fn kind_of(&self, revision: Hash) -> &'static str {
         match self.models.get(&revision).map(|model| &model.manifest) {
             None => "a model that has not arrived from the other site",
             Some(manifest) if manifest.is_language_model() => LANGUAGE_MODEL,

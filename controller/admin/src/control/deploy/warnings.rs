@@ -1,7 +1,6 @@
 //! Warns of changes that make requests fail. It refuses nothing, because the operator may mean them.
 
 use izar_common::id::DeploymentId;
-use izar_common::manifest::Manifest;
 use izar_scheduler::fleet::Fleet;
 use izar_scheduler::planner::rollouts;
 use izar_state::{Config, Deployment};
@@ -37,27 +36,14 @@ pub fn other_kind(
     was: &Deployment,
     now: &Deployment,
 ) -> Option<String> {
-    let old = kind(&config.models.get(&was.revision)?.manifest);
-    let new = kind(&config.models.get(&now.revision)?.manifest);
-    // Gaining vision takes nothing away.
-    (old != new && (old, new) != (CHAT, VISION)).then(|| {
+    let has_vision =
+        |one: &Deployment| Some(config.models.get(&one.revision)?.manifest.has_vision());
+    let old = match (has_vision(was)?, has_vision(now)?) {
+        (true, false) => "a model with vision",
+        _ => config.kind_of(was.revision),
+    };
+    let new = config.kind_of(now.revision);
+    (old != new).then(|| {
         format!("{name} changes from {old} to {new}; requests that need the old kind will fail")
     })
-}
-
-const CHAT: &str = "a chat model";
-const VISION: &str = "a chat model with vision";
-
-fn kind(manifest: &Manifest) -> &'static str {
-    if manifest.is_speech() {
-        "a speech model"
-    } else if manifest.is_cross_encoder() {
-        "a reranker"
-    } else if manifest.is_encoder() {
-        "an embedding model"
-    } else if manifest.has_vision() {
-        VISION
-    } else {
-        CHAT
-    }
 }
