@@ -230,7 +230,7 @@ class Faults(Mocked):
     def test_no_token_is_lost_and_no_process_is_left(self):
         engines = mock("vllm", more="hang_timeout_s = 4\nenv = { MOCK_TOKEN_MS = '20' }")
         self.agents = {name: self.join(name, engines) for name in ("g1", "g2")}
-        self.deploy("novel --replicas 2")
+        self.deploy("novel --replicas 2 --apart")
         faults = [("mock.py", "SIGKILL"), ("mock.py", "SIGSTOP"), ("mock.py", "SIGUSR1"), ("sleep", "SIGKILL")]
         faults += [(" worker ", "SIGKILL"), (" worker ", "SIGSTOP")]
         with self.load():
