@@ -188,7 +188,7 @@ suite_clients() {
         counted tests/run --strict python tests/clients/test_real_scans.py
 }
 
-pieces_simulation() { echo seeds bugs; }
+pieces_simulation() { echo seeds bugs serving; }
 suite_simulation() {
     step "simulation/$1"
     "simulate_$1"
@@ -209,6 +209,18 @@ simulate_bugs() {
         printf '%s: ' "$bug"
         # Finding the bug fails the run, so only the output counts.
         tests/simulate --bug "$bug" --from 1 --count 200 --jobs="$(nproc)" &>"$scratch/planted" || true
+        grep -m 1 ': FAILED, digest' "$scratch/planted" || { echo "not found"; missed; }
+    done
+}
+
+simulate_serving() {
+    local minutes=3 bugs bug
+    [ -z "$long" ] || minutes=20
+    tests/simulate-serving --minutes "$minutes" | grep -v ': ok, digest' || missed
+    bugs=$(tests/simulate-serving --list-bugs)
+    for bug in $bugs; do
+        printf '%s: ' "$bug"
+        tests/simulate-serving --bug "$bug" --from 0 --count 100 &>"$scratch/planted" || true
         grep -m 1 ': FAILED, digest' "$scratch/planted" || { echo "not found"; missed; }
     done
 }

@@ -45,8 +45,8 @@ mod tail;
 
 use crashes::Crashes;
 use files::Sources;
-use jobs::Jobs;
-pub use jobs::RunningJob;
+pub use jobs::{Jobs, RunningJob};
+pub use pulse::Pulse;
 use replica::Replica;
 
 /// Why jobs are refused while the agent stops.

@@ -16,6 +16,7 @@ pub mod idle;
 mod offload;
 pub mod paces;
 pub mod planner;
+pub mod planted;
 pub mod prefixes;
 pub mod queue;
 pub mod repairs;

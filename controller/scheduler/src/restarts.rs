@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use izar_common::health::{Report, WorkerReport, WorkerState};
 use izar_common::id::{DeploymentId, WorkerId};
 
+use crate::planted::Bug;
+
 /// A worker cannot start after this many attempts in a row, which must span `FAILED_STARTS_MS`. The
 /// first attempts follow each other within milliseconds, perhaps before a card's memory is free.
 const FAILED_STARTS: u32 = 3;
@@ -199,6 +201,9 @@ impl Streak {
     }
 
     fn failing(&self) -> Option<Failing> {
+        if Bug::StaysOnBrokenServer.is_planted() {
+            return None;
+        }
         let [first_ms, last_ms] = self.failed_ms;
         if self.failed_starts >= FAILED_STARTS && last_ms - first_ms >= FAILED_STARTS_MS {
             return Some(Failing::CannotStart);

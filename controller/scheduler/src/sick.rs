@@ -14,6 +14,7 @@ use izar_common::wire::faults::Restart;
 use izar_state::Config;
 
 use crate::fleet::{AgentView, Fleet};
+use crate::planted::Bug;
 use crate::routing::{self, Requirements};
 
 /// How often [`Triage::orders`] is called.
@@ -237,7 +238,7 @@ impl Triage {
             restarts: 0,
             restart_from_ms: 0,
         });
-        if record.symptom.is_some() {
+        if record.symptom.is_some() || Bug::IgnoresResults.is_planted() {
             return None;
         }
         record.noted_ms = now_ms;

@@ -12,6 +12,7 @@ use izar_common::wire::faults::{Crash, Fingerprint, Origin, Suspicion};
 use izar_state::Config;
 
 use crate::fleet::Fleet;
+use crate::planted::Bug;
 use crate::routing::{self, NoPlace, Requirements};
 
 /// A request that was in this many crashes is refused.
@@ -69,7 +70,7 @@ impl Suspects {
 
     /// What speaks against a request, or the error if it is refused.
     pub fn judge(&self, request: &Fingerprint) -> Result<Suspicion, NoPlace> {
-        if !self.includes(request) {
+        if !self.includes(request) || Bug::ForgetsCrashes.is_planted() {
             return Ok(Suspicion::None);
         }
         if self.is_culprit(request) {
@@ -179,7 +180,9 @@ pub(crate) fn worker_for<'a>(
     let has_several = deployment.is_some_and(|one| config.replicas(one) > 1);
     let spares_one =
         ready.len() > 1 || is_awaited || (has_several && suspicion == Suspicion::LastChance);
-    let eligible = ready.get(usize::from(spares_one)..).unwrap_or_default();
+    let eligible = ready
+        .get(usize::from(spares_one && !Bug::SparesNoReplica.is_planted())..)
+        .unwrap_or_default();
 
     let drawback = |(is_sick, _, worker): &(bool, bool, &WorkerReport)| {
         let is_inexact = required.numerics.is_some()

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use super::Running;
 use super::estimate::{Estimate, Lesson};
+use crate::planted::Bug;
 
 /// A job that takes this many times as long as expected has stalled. It counts as if it had taken no longer.
 const STALL: f64 = 4.0;
@@ -53,6 +54,7 @@ impl Forecast {
     pub fn admit_probe(&mut self, now: Instant) -> bool {
         let is_stale = self.last.is_none_or(|last| last + STALE <= now);
         let is_due = self.calm_jobs < DOUBTED_JOBS
+            && !Bug::RemembersStall.is_planted()
             && self.running_probes == 0
             && *self.refused.get_or_insert(now) + PROBE_AFTER <= now;
         if !is_stale && !is_due {
@@ -73,6 +75,10 @@ impl Forecast {
         self.last = Some(now);
 
         let size = job.request.size;
+        if Bug::RemembersStall.is_planted() {
+            self.estimate.learn(size, job.load, job.guess.raw, &lesson);
+            return false;
+        }
         let slowness = self.estimate.slowness(size, job.load, &lesson);
         let has_stalled = slowness > STALL;
         if has_stalled {

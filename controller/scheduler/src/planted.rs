@@ -1,0 +1,34 @@
+//! Bugs that `tests/simulate-serving --bug` switches on, to show that the simulation's checks find them.
+//!
+//! Without the feature `planted`, [`Bug::is_planted`] is the constant `false`, so no program contains them.
+
+use std::sync::OnceLock;
+
+/// A mistake that an earlier version had.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Bug {
+    /// A request is placed whatever it has crashed.
+    ForgetsCrashes,
+    /// A suspect may run on the last ready replica.
+    SparesNoReplica,
+    /// A worker that fails or crawls keeps its share.
+    IgnoresResults,
+    /// A worker that keeps failing is never moved, and scaling waits for it.
+    StaysOnBrokenServer,
+    /// An estimate is a plain average, which a rare probe corrects a little.
+    RemembersStall,
+}
+
+static PLANTED: OnceLock<Bug> = OnceLock::new();
+
+/// Switches a bug on for the rest of the process.
+pub fn plant(bug: Bug) {
+    PLANTED.set(bug).expect("one bug is planted");
+}
+
+impl Bug {
+    #[inline(always)]
+    pub fn is_planted(self) -> bool {
+        cfg!(feature = "planted") && PLANTED.get() == Some(&self)
+    }
+}

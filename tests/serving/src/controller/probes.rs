@@ -1,0 +1,112 @@
+//! Carries out the probes and restarts of sick workers. Follows `controller/cluster/src/agents/roster/faults.rs`.
+
+use std::time::Duration;
+
+use izar_common::chat::JobEvent;
+use izar_common::id::WorkerId;
+use izar_common::probe;
+use izar_common::wire::Tagged;
+use izar_common::wire::faults::Remedy;
+use izar_scheduler::sick::Order;
+
+use super::roster::{Roster, Stream};
+use crate::world::{Down, World};
+
+const PROBE_TOKENS: u32 = 8;
+const PROBE_TIMEOUT_MS: u64 = 30_000;
+
+/// The same probe on a sick worker and on its peer.
+pub struct Comparison {
+    own: Probe,
+    peer: Option<Probe>,
+}
+
+struct Probe {
+    stream: Stream,
+    ends_ms: u64,
+    first_token_ms: u64,
+    took: Option<Duration>,
+}
+
+/// Sends the remedies that are due, and returns the probes that have begun.
+pub fn treat(roster: &mut Roster, world: &mut World) -> Vec<Comparison> {
+    for (agent, request) in roster.acquittals.drain(..) {
+        world.send_down(&agent, Down::Remedy(Remedy::Acquit(request)));
+    }
+    let mut begun = Vec::new();
+    for order in roster
+        .triage
+        .orders(&roster.fleet, &roster.config, world.now_ms)
+    {
+        match order {
+            Order::Restart(agent, order) => {
+                world.send_down(&agent, Down::Remedy(Remedy::Restart(Tagged(order))))
+            }
+            Order::Probe { worker, peer } => begun.push(Comparison {
+                own: Probe::begin(worker, roster, world),
+                peer: peer.map(|peer| Probe::begin(peer, roster, world)),
+            }),
+        }
+    }
+    roster.triage.mark(&mut roster.fleet);
+    begun
+}
+
+impl Comparison {
+    pub fn has_ended(&mut self, roster: &mut Roster, world: &mut World) -> bool {
+        let own_has_ended = self.own.has_ended(roster, world);
+        let peer_has_ended = self
+            .peer
+            .as_mut()
+            .is_none_or(|peer| peer.has_ended(roster, world));
+        if !(own_has_ended && peer_has_ended) {
+            return false;
+        }
+        let worker = &self.own.stream.worker;
+        let peer = self.peer.as_ref().and_then(|peer| peer.took);
+        let passed = roster
+            .triage
+            .probed(worker, self.own.took, peer, world.now_ms);
+        roster.triage.mark(&mut roster.fleet);
+        let result = if passed { "passes" } else { "fails" };
+        world.tell(format_args!(
+            "{worker} {result} the probe of c{}",
+            roster.index
+        ));
+        true
+    }
+}
+
+impl Probe {
+    fn begin(worker: WorkerId, roster: &mut Roster, world: &mut World) -> Self {
+        let place = &roster.config.plan.workers[&worker];
+        let manifest = &roster.config.models[&place.revision].manifest;
+        let job = probe::job(&place.deployment, place.revision, manifest, PROBE_TOKENS);
+        Self {
+            stream: roster.submit_to(worker, job, None, world),
+            ends_ms: world.now_ms + PROBE_TIMEOUT_MS,
+            first_token_ms: world.now_ms,
+            took: None,
+        }
+    }
+
+    fn has_ended(&mut self, roster: &mut Roster, world: &mut World) -> bool {
+        while let Some(event) = roster.next_event(&mut self.stream, world) {
+            match event {
+                JobEvent::Tokens { position: 0, .. } => self.first_token_ms = world.now_ms,
+                JobEvent::Done { .. } => {
+                    self.took = Some(Duration::from_millis(world.now_ms - self.first_token_ms))
+                }
+                _ => {}
+            }
+            if event.is_last() {
+                self.ends_ms = world.now_ms;
+            }
+        }
+        let has_ended = world.now_ms >= self.ends_ms;
+        if has_ended {
+            roster.close(&self.stream, world);
+        }
+        has_ended
+    }
+}

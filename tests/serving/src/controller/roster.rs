@@ -1,0 +1,224 @@
+//! A controller's view of the agents, and its jobs on them. Follows `roster.rs`, `roster/faults.rs` and `job.rs` in
+//! `controller/cluster/src/agents`.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use izar_common::chat::{Job, JobEvent};
+use izar_common::id::{NodeId, WorkerId};
+use izar_common::wire::faults::{Fingerprint, Origin};
+use izar_scheduler::fleet::Fleet;
+use izar_scheduler::paces::Paces;
+use izar_scheduler::prefixes::Prefixes;
+use izar_scheduler::queue::Room;
+use izar_scheduler::room;
+use izar_scheduler::routing::{self, NoPlace, Requirements};
+use izar_scheduler::sick::Triage;
+use izar_state::Config;
+use rand::Rng;
+
+use crate::world::{Down, StreamId, World};
+
+/// The shortest time between two measurements of a job's pace.
+const MEASURE_MS: u64 = 250;
+
+pub struct Roster {
+    pub index: usize,
+    pub config: Rc<Config>,
+    pub fleet: Fleet,
+    pub triage: Triage,
+    /// What agents have not been told yet.
+    pub acquittals: Vec<(NodeId, Fingerprint)>,
+    paces: Paces,
+    inboxes: BTreeMap<StreamId, VecDeque<JobEvent>>,
+    opened: u64,
+}
+
+/// A job on an agent, until [`Roster::close`].
+pub struct Stream {
+    id: StreamId,
+    agent: NodeId,
+    pub worker: WorkerId,
+    /// It does not leave a slow worker.
+    stays: bool,
+    /// The tokens since the last measurement, and its time.
+    pace: Option<(u32, u64)>,
+}
+
+impl Roster {
+    pub fn new(index: usize, world: &World) -> Self {
+        let mut fleet = Fleet::new(0);
+        for agent in &world.servers {
+            fleet.connect(agent, 0);
+        }
+        Self {
+            index,
+            config: world.config.clone(),
+            fleet,
+            triage: Triage::default(),
+            acquittals: Vec::new(),
+            paces: Paces::default(),
+            inboxes: BTreeMap::new(),
+            opened: 0,
+        }
+    }
+
+    /// The room of one of the route's models.
+    pub fn room(&self, target: usize, world: &World) -> Room {
+        let deployment = &self.config.deployments[&world.route[target]];
+        let required = Requirements::any(&deployment.id, deployment.revision, world.now_ms);
+        room::room(&self.fleet, &self.config, &required)
+    }
+
+    pub fn submit(
+        &mut self,
+        job: &Job,
+        avoid: &[WorkerId],
+        mut origin: Origin,
+        world: &mut World,
+    ) -> Result<Stream, NoPlace> {
+        let required = Requirements {
+            avoid,
+            request: Some(&origin.request),
+            class: job.class,
+            rotation: world.rng.random(),
+            ..Requirements::any(&job.deployment, job.revision, world.now_ms)
+        };
+        let place = routing::place(&self.fleet, &Prefixes::default(), &self.config, &required)?;
+        origin.suspicion = place.suspicion;
+        world.trace(format_args!(
+            "c{} sends call {} to {}, suspicion: {:?}",
+            self.index, job.prompt[0], place.worker, place.suspicion
+        ));
+        let stays = job.attempt > 0 || self.fleet.agents[&place.agent].is_sick(&place.worker);
+        Ok(Stream {
+            stays,
+            ..self.submit_to(place.worker, job.clone(), Some(origin), world)
+        })
+    }
+
+    pub fn submit_to(
+        &mut self,
+        worker: WorkerId,
+        job: Job,
+        origin: Option<Origin>,
+        world: &mut World,
+    ) -> Stream {
+        self.opened += 1;
+        let id = StreamId {
+            controller: self.index,
+            number: self.opened,
+        };
+        let agent = self.config.plan.workers[&worker].agent.clone();
+        self.fleet.begin(&agent, &worker);
+        self.inboxes.insert(id, VecDeque::new());
+        world.send_down(
+            &agent,
+            Down::Submit(id, worker.clone(), Box::new(job), origin),
+        );
+        Stream {
+            id,
+            agent,
+            worker,
+            stays: true,
+            pace: None,
+        }
+    }
+
+    pub fn close(&mut self, stream: &Stream, world: &mut World) {
+        if self.inboxes.remove(&stream.id).is_some() {
+            self.fleet.end(&stream.agent, &stream.worker);
+            world.send_down(&stream.agent, Down::Cancel(stream.id));
+        }
+    }
+
+    pub fn deliver(&mut self, id: StreamId, event: JobEvent) {
+        if let Some(inbox) = self.inboxes.get_mut(&id) {
+            inbox.push_back(event);
+        }
+    }
+
+    pub fn next_event(&mut self, stream: &mut Stream, world: &mut World) -> Option<JobEvent> {
+        let event = self.inboxes.get_mut(&stream.id)?.pop_front()?;
+        match (&event, &mut stream.pace) {
+            (JobEvent::Tokens { .. }, None) => stream.pace = Some((0, world.now_ms)),
+            (JobEvent::Tokens { tokens, .. }, Some((count, since_ms))) => {
+                *count += tokens.len() as u32;
+                if world.now_ms >= *since_ms + MEASURE_MS
+                    && let Some(reason) = self.pace(stream, world)
+                {
+                    let moved = JobEvent::Failed {
+                        reason,
+                        retryable: true,
+                    };
+                    self.inboxes.insert(stream.id, [moved].into());
+                }
+            }
+            (JobEvent::Done { .. }, Some((1.., _))) => drop(self.pace(stream, world)),
+            (JobEvent::Lost(loss), _) => {
+                if let Some(crash) = &loss.crash {
+                    self.fleet.crashed(&stream.agent, crash.0.clone());
+                }
+            }
+            _ => {}
+        }
+        Some(event)
+    }
+
+    pub fn finished(
+        &mut self,
+        request: &Fingerprint,
+        worker: &WorkerId,
+        erred: &[WorkerId],
+        world: &mut World,
+    ) {
+        for failing in self
+            .triage
+            .finished(&self.config, worker, erred, world.now_ms)
+        {
+            self.take_out(failing, "it fails requests", world);
+        }
+        if self.fleet.suspects.includes(request) {
+            for agent in Arc::make_mut(&mut self.fleet.suspects).acquit(request) {
+                self.acquittals.push((agent, *request));
+            }
+        }
+    }
+
+    /// Measures a job, and returns the reason if it should move.
+    fn pace(&mut self, stream: &mut Stream, world: &mut World) -> Option<String> {
+        let now_ms = world.now_ms;
+        let (tokens, since_ms) = stream.pace.replace((0, now_ms))?;
+        let Stream { agent, worker, .. } = &*stream;
+        let config = self.config.clone();
+        let place = config.plan.workers.get(worker)?;
+        let view = &self.fleet.agents[agent];
+        if !view.is_sick(worker) {
+            let jobs = view.in_flight[worker] + view.others(worker);
+            let took = Duration::from_millis(now_ms - since_ms);
+            self.paces.note(worker, tokens, took, jobs, now_ms);
+            let planned = config.plan.workers.iter();
+            let peers =
+                planned.filter(|(id, other)| *id != worker && other.deployment == place.deployment);
+            let reason = self
+                .paces
+                .compare(worker, peers.map(|(id, _)| id), now_ms)?;
+            self.triage.slow(&config, worker, &reason, now_ms);
+            self.take_out(worker, &reason, world);
+        }
+        let reason = self.fleet.agents[agent].slow.get(worker)?;
+        let required = Requirements::any(&place.deployment, place.revision, now_ms);
+        (!stream.stays && room::elsewhere(&self.fleet, &config, &required)).then(|| reason.clone())
+    }
+
+    fn take_out(&mut self, worker: &WorkerId, reason: &str, world: &mut World) {
+        world.tell(format_args!("c{} takes out {worker}: {reason}", self.index));
+        world
+            .facts
+            .blamed
+            .insert(self.config.plan.workers[worker].agent.clone());
+        self.triage.mark(&mut self.fleet);
+    }
+}

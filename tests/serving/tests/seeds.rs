@@ -1,0 +1,29 @@
+//! A few seconds of fixed seeds. `.ci/run simulation/serving` runs many more, and plants every bug.
+
+use std::process::Command;
+
+/// Returns the exit code and the output.
+fn simulate(arguments: &str) -> (Option<i32>, String) {
+    let output = Command::new(env!("CARGO_BIN_EXE_simulate-serving"))
+        .args(arguments.split(' '))
+        .output()
+        .unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    (output.status.code(), text)
+}
+
+#[test]
+fn serving_outlasts_each_kind_of_fault() {
+    let (code, output) = simulate("--from 0 --count 14");
+    assert_eq!(code, Some(0), "{output}");
+    assert!(output.contains("histories: 14 passed"), "{output}");
+}
+
+#[test]
+fn an_engine_that_is_never_probed_fails_a_check_and_is_replayed_exactly() {
+    let arguments = "--seed 2 --bug dead-engine-stays-ready --verbose";
+    let (code, output) = simulate(arguments);
+    assert_eq!(code, Some(1), "{output}");
+    assert!(output.contains("FAILED"), "{output}");
+    assert_eq!(simulate(arguments).1, output);
+}
