@@ -15,6 +15,7 @@ use izar_state::Config;
 
 use crate::fleet::{AgentView, Fleet};
 use crate::planted::Bug;
+use crate::restarts::Failing;
 use crate::routing::{self, Requirements};
 
 /// How often [`Triage::orders`] is called.
@@ -73,6 +74,8 @@ struct Record {
     needs_restart: bool,
     restarts: u32,
     restart_from_ms: u64,
+    /// Its restarts for any reason, as reported or ordered.
+    known_restarts: Option<u32>,
 }
 
 #[derive(Debug)]
@@ -83,33 +86,38 @@ enum Symptom {
 
 impl Triage {
     /// Counts a request that `worker` has finished, after the workers `failed` had answered it with an error.
-    /// Returns the worker that is taken out for it.
+    /// Returns the workers that are taken out for it.
     pub fn finished<'a>(
         &mut self,
         config: &Config,
         worker: &WorkerId,
         failed: &'a [WorkerId],
         now_ms: u64,
-    ) -> Option<&'a WorkerId> {
+    ) -> Vec<&'a WorkerId> {
         for (id, record) in &mut self.records {
             let place = config.plan.workers.get(worker);
             record.is_needed |= place.is_some_and(|place| place.deployment == record.deployment);
             record.score = record.score.saturating_sub((id == worker).into());
         }
-        // A request that several workers fail is probably bad, and was only lucky in the end.
-        let [failed] = failed else { return None };
-        if failed == worker {
-            return None;
+        // A request that the same worker fails and finishes is probably bad, and was only lucky in the end.
+        if failed.is_empty() || failed.contains(worker) {
+            return Vec::new();
         }
-        let record = self.in_service(config, failed, now_ms)?;
-        record.score += FAILURE_SCORE;
-        if record.score < SCORE_LIMIT {
-            return None;
+        let mut taken_out = Vec::new();
+        for id in failed {
+            let Some(record) = self.in_service(config, id, now_ms) else {
+                continue;
+            };
+            // The more workers fail a request, the less it says about each.
+            record.score += FAILURE_SCORE / failed.len() as u32;
+            if record.score >= SCORE_LIMIT {
+                // It has passed a probe and fails again, so only real requests show its fault.
+                record.needs_restart = record.setbacks > 0;
+                record.take_out(Symptom::Failing);
+                taken_out.push(id);
+            }
         }
-        // It has passed a probe and fails again, so only real requests show its fault.
-        record.needs_restart = record.setbacks > 0;
-        record.take_out(Symptom::Failing);
-        Some(failed)
+        taken_out
     }
 
     /// Takes out a worker that is far slower than its peers.
@@ -176,6 +184,12 @@ impl Triage {
         for (id, record) in &mut self.records {
             let view = fleet.agents.get(&record.agent);
             let worker = view.and_then(|view| reported(view, id));
+            // Each controller would otherwise restart it once more for the same fault.
+            if let Some(worker) = worker
+                && *record.known_restarts.get_or_insert(worker.restarts) < worker.restarts
+            {
+                record.restarted(worker.restarts, now_ms);
+            }
             let ready = worker.filter(|worker| worker.state == WorkerState::Ready);
             let (Some(worker), Some(symptom), false) = (ready, &record.symptom, record.is_probing)
             else {
@@ -191,9 +205,7 @@ impl Triage {
                 && let Some(order) = restart(&record.agent, worker, symptom.reason())
             {
                 orders.push(order);
-                record.restart_from_ms = now_ms + doubled(RESTART_AFTER_MS, record.restarts);
-                record.restarts += 1;
-                (record.needs_restart, record.noted_ms) = (false, now_ms);
+                record.restarted(worker.restarts + 1, now_ms);
             } else if record.is_needed && now_ms >= probe_ms {
                 (record.is_probing, record.is_needed) = (true, false);
                 let worker = id.clone();
@@ -237,6 +249,7 @@ impl Triage {
             needs_restart: false,
             restarts: 0,
             restart_from_ms: 0,
+            known_restarts: None,
         });
         if record.symptom.is_some() || Bug::IgnoresResults.is_planted() {
             return None;
@@ -247,6 +260,14 @@ impl Triage {
 }
 
 impl Record {
+    fn restarted(&mut self, total: u32, now_ms: u64) {
+        self.known_restarts = Some(total);
+        self.restart_from_ms = now_ms + doubled(RESTART_AFTER_MS, self.restarts);
+        self.restarts += 1;
+        self.needs_restart = false;
+        self.noted_ms = now_ms;
+    }
+
     fn take_out(&mut self, symptom: Symptom) {
         self.symptom = Some(symptom);
         self.setbacks += 1;
@@ -272,11 +293,25 @@ fn reported<'a>(view: &'a AgentView, id: &WorkerId) -> Option<&'a WorkerReport> 
     workers.find(|worker| view.connected && worker.worker == *id)
 }
 
+/// Whether a worker's agent has taken it out. Only a process that lives has numerics.
+pub(crate) fn fails_probes(worker: &WorkerReport) -> bool {
+    worker.state == WorkerState::Backoff && worker.numerics.is_some()
+}
+
+/// Whether a replica is between two processes. Nothing waits for one that cannot start.
 fn is_restarting(fleet: &Fleet, deployment: &DeploymentId) -> bool {
-    let connected = fleet.agents.values().filter(|view| view.connected);
-    connected.flat_map(AgentView::workers).any(|worker| {
-        let is_starting = matches!(worker.state, WorkerState::Fetching | WorkerState::Loading);
-        worker.deployment == *deployment && worker.restarts > 0 && is_starting
+    let mut connected = fleet.agents.values().filter(|view| view.connected);
+    connected.any(|view| {
+        view.workers().iter().any(|worker| {
+            let is_down = match worker.state {
+                WorkerState::Fetching | WorkerState::Loading => worker.restarts > 0,
+                WorkerState::Backoff => !fails_probes(worker),
+                WorkerState::Ready | WorkerState::Fenced => false,
+            };
+            is_down
+                && worker.deployment == *deployment
+                && view.restarts.failing(&worker.worker) != Some(Failing::CannotStart)
+        })
     })
 }
 

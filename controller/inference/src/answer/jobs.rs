@@ -181,7 +181,7 @@ pub async fn place_again(
             // A replica could take it, so it must not fail because the model takes long to load.
             Err(NoPlace::Spared {
                 is_awaited: true, ..
-            }) if !may_fall_back => {}
+            }) => {}
             Err(
                 NoPlace::NoReplicaReady { .. } | NoPlace::AllFull { .. } | NoPlace::Spared { .. },
             ) if began.elapsed() < limit => {}

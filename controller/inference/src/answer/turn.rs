@@ -141,7 +141,7 @@ impl Turn {
             let may_wait = request.held.pass.as_ref().is_some_and(Pass::may_wait);
             let passes = match no_place {
                 NoPlace::AllFull { .. } => true,
-                NoPlace::Spared { is_awaited, .. } => is_awaited && !request.served.has_fallback(),
+                NoPlace::Spared { is_awaited, .. } => is_awaited,
                 _ => false,
             };
             if !(may_wait && passes) {

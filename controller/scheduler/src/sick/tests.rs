@@ -19,7 +19,7 @@ fn site() -> (Triage, Fleet, Config) {
 fn only_frequent_failures_of_good_requests_take_a_worker_out() {
     let (mut triage, _, config) = site();
     let mut is_out =
-        |worker, failed: &[WorkerId]| triage.finished(&config, &id(worker), failed, 0).is_some();
+        |worker, failed: &[WorkerId]| !triage.finished(&config, &id(worker), failed, 0).is_empty();
     for _ in 0..100 {
         assert!(!is_out("m.1", &[id("m.0"), id("m.1")]), "all fail it");
         assert!(!is_out("m.1", &[id("m.0")]), "it fails one in six");
@@ -62,11 +62,37 @@ fn broken_workers_restart_one_at_a_time() {
     assert_eq!(triage.orders(&fleet, &config, 0).len(), 1);
     assert_eq!(triage.orders(&fleet, &config, 500), []);
 
-    for (state, orders) in [(WorkerState::Loading, 0), (WorkerState::Ready, 1)] {
+    for (state, orders) in [
+        (WorkerState::Backoff, 0),
+        (WorkerState::Loading, 0),
+        (WorkerState::Ready, 1),
+    ] {
         let view = fleet.agents.values_mut().next().unwrap();
         view.broken = vec![id("m.1")];
         let first = &mut std::sync::Arc::make_mut(view.report.as_mut().unwrap()).workers[0];
         (first.state, first.restarts) = (state, 1);
+        first.numerics = None;
         assert_eq!(triage.orders(&fleet, &config, 60_000).len(), orders);
     }
+}
+
+#[test]
+fn two_workers_that_fail_the_same_requests_are_both_taken_out() {
+    let mut triage = Triage::default();
+    let config = config("m 3", "m.0@a1 m.1@a2 m.2@a3");
+    let failed = [id("m.0"), id("m.1")];
+    let taken_out = [(); 6].map(|()| triage.finished(&config, &id("m.2"), &failed, 0).len());
+    assert_eq!(taken_out, [0, 0, 0, 0, 0, 2]);
+}
+
+#[test]
+fn a_restart_by_another_controller_is_not_repeated() {
+    let (mut triage, mut fleet, config) = site();
+    triage.slow(&config, &id("m.0"), "why", 0);
+    assert_eq!(triage.orders(&fleet, &config, 5_000).len(), 1);
+    assert!(!triage.probed(&id("m.0"), SLOW, FAST, 6_000));
+
+    let view = fleet.agents.values_mut().next().unwrap();
+    std::sync::Arc::make_mut(view.report.as_mut().unwrap()).workers[0].restarts = 1;
+    assert_eq!(triage.orders(&fleet, &config, 7_000), []);
 }

@@ -24,7 +24,7 @@ fn place(fleet: &Fleet, work: u64) -> Result<String, NoPlace> {
         request: Some(&request),
         ..Requirements::any(&deployment, Hash([1; 32]), 0)
     };
-    let config = config("m 2", "m.0@a1 m.1@a1");
+    let config = config("m 2", "m.0@a1 m.1@a1 m.2@a1");
     routing::place(fleet, &Prefixes::default(), &config, &required).map(|it| it.worker.to_string())
 }
 
@@ -89,4 +89,42 @@ fn a_crash_counts_once_in_whatever_order_jobs_and_reports_tell_of_it() {
     fleet.faults(&a1(), withdrawn);
     fleet.crashed(&a1(), crash);
     assert_eq!(fleet.suspects.judge(&request(7)), Ok(Suspicion::None));
+}
+
+#[test]
+fn a_suspect_keeps_its_worker_when_the_crashed_one_returns() {
+    for (work, is_awaited) in [(7, true), (7, false), (8, true), (8, false)] {
+        let mut fleet = fleet(&format!("{TWO}\na1 m.2 ready 0 0 0"), 0);
+        let crash = crash(1, &[(work, Suspicion::None)]);
+        fleet.crashed(
+            &a1(),
+            Crash {
+                is_awaited,
+                ..crash
+            },
+        );
+        assert_eq!(place(&fleet, work).unwrap(), "m.2");
+    }
+}
+
+#[test]
+fn the_last_replica_is_spared_while_the_other_fails_its_probes() {
+    let mut fleet = fleet("a1 m.0 backoff 0 0 0\na1 m.1 ready 0 0 0", 0);
+    let mut crash = crash(1, &[(7, Suspicion::None)]);
+    crash.is_awaited = false;
+    fleet.crashed(&a1(), crash);
+    assert!(matches!(place(&fleet, 7), Err(NoPlace::Spared { .. })));
+}
+
+#[test]
+fn the_last_chance_is_on_the_model_of_the_first_crash() {
+    let mut fleet = fleet(TWO, 0);
+    for (number, suspicion) in [(1, Suspicion::None), (2, Suspicion::Likely)] {
+        assert!(place(&fleet, 7).is_ok());
+        let mut crash = crash(number, &[(7, suspicion)]);
+        crash.deployment = "n".parse().unwrap();
+        crash.worker = "n.0".parse().unwrap();
+        fleet.crashed(&a1(), crash);
+    }
+    assert!(matches!(place(&fleet, 7), Err(NoPlace::Spared { .. })));
 }

@@ -43,7 +43,7 @@ impl Roster {
         let config = self.config.borrow().clone();
         let soft = &mut *self.soft();
         let now_ms = soft.now_ms();
-        if let Some(worker) = soft.triage.finished(&config, worker, failed, now_ms) {
+        for worker in soft.triage.finished(&config, worker, failed, now_ms) {
             log::warn!(worker:%; "a worker fails requests that its peers finish, and is taken out");
             soft.triage.mark(&mut soft.fleet);
         }
