@@ -142,7 +142,7 @@ class Engine(ABC):
         connection.on_abort = lambda: self.abort(answer)
         insort(self.waiting, answer, key=lambda other: other.priority)
         if not self.timer:
-            self.schedule(time.monotonic() + self.period)
+            self.schedule(time.monotonic() + (faults.LATE_SECONDS if faults.current() == "late" else self.period))
 
     def abort(self, answer: Answer) -> None:
         (self.running if answer in self.running else self.waiting).remove(answer)

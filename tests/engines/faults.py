@@ -22,6 +22,8 @@ LATE_TOKENS = 12
 LONG_PROMPT = 8
 # The fault `slow` makes each step take this many times as long.
 SLOWDOWN = 12
+# The fault `late` makes an idle engine wait this long before its first step.
+LATE_SECONDS = 1
 
 
 def current() -> str | None:

@@ -144,6 +144,12 @@ class BadWorkers(Sick):
         before = self.count("request", "g1")
         until(lambda: self.ask_many(3, 20, 3) or self.count("request", "g1") > before + 10, 120)
 
+    def test_a_worker_that_is_only_late_with_first_tokens_is_taken_out(self):
+        self.start_model(2)
+        name = next(name for name, agent in self.agents.items() if agent.pid())
+        self.fault(name, "late")
+        until(lambda: self.ask_many(4, 1, 1) or "far later" in json.dumps(self.izar("agents list")), 120)
+
     def test_a_route_falls_back_from_an_engine_that_only_fails(self):
         self.start_model(1)
         self.izar("routes set desk m=1 --fallback echo")
@@ -176,6 +182,7 @@ class Attached(Sick):
             cls.addClassCleanup(server.wait)
             cls.addClassCleanup(server.terminate)
             cls.agents[name] = agent
+            until(lambda port=port: cls.http.get(f"http://127.0.0.1:{port}/health"))
 
     def test_a_replica_that_only_fails_is_avoided_and_regains_its_share(self):
         self.start_model(3)

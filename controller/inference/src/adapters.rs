@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use izar_cluster::agents::{AgentLost, Agents, Seat};
+use izar_cluster::agents::{AgentLost, Agents, Seat, Watch};
 use izar_common::chat::{Class, Job, JobEvent, Sampling, Task};
 use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, ItemId, TurnId, WorkerId};
 use izar_common::tune::{Content, Order, Reply};
+use izar_common::wire::faults::Fingerprint;
 use izar_consensus::raft::Raft;
 use izar_state::items::{Item, PART_BYTES};
 
@@ -35,6 +36,7 @@ pub struct Visit<'a> {
     pub seat: Option<Seat>,
     /// Workers that should not be chosen.
     pub avoid: Vec<WorkerId>,
+    watch: Option<Watch>,
 }
 
 impl<'a> Visit<'a> {
@@ -44,7 +46,19 @@ impl<'a> Visit<'a> {
             served,
             seat,
             avoid: Vec::new(),
+            watch: None,
         }
+    }
+
+    /// Makes all orders count as one request, so that a tuning job cannot crash one worker after another.
+    pub fn for_job(mut self, job: &Item) -> Self {
+        // The low half of an id is random.
+        let request = Fingerprint {
+            work: job.id.0.0 as u64,
+            body: None,
+        };
+        self.watch = Some(Watch::new(request, job.key.clone()));
+        self
     }
 
     /// Gives an order. If the worker has failed or forgotten, the error is [`Error::Interrupted`].
@@ -72,8 +86,12 @@ impl<'a> Visit<'a> {
                 .map_err(|reason| Error::NoReplica { reason })?;
         }
         let mut stream = match &self.seat {
-            Some(seat) => agents.submit_to(seat, job, None).await,
-            None => agents.submit_avoiding(job, &self.avoid, None).await?,
+            Some(seat) => agents.submit_to(seat, job, self.watch.as_ref()).await,
+            None => {
+                agents
+                    .submit_avoiding(job, &self.avoid, self.watch.as_ref())
+                    .await?
+            }
         };
         self.seat = Some(stream.seat());
         match stream.next().await {

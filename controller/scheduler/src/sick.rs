@@ -65,6 +65,8 @@ struct Record {
     score: u32,
     /// Set while it is taken out.
     symptom: Option<Symptom>,
+    /// It is still in service, but needs a probe.
+    is_late: bool,
     /// How often it was taken out or has failed a probe, and when it last gave any cause.
     setbacks: u32,
     noted_ms: u64,
@@ -127,6 +129,14 @@ impl Triage {
         }
     }
 
+    /// Has a worker probed whose first outputs come far later than its peers'. That alone takes none out, because
+    /// their caches may explain it.
+    pub fn late(&mut self, config: &Config, worker: &WorkerId, now_ms: u64) {
+        if let Some(record) = self.in_service(config, worker, now_ms) {
+            record.is_late = true;
+        }
+    }
+
     /// Takes the times of a probe, `None` where it failed. Returns whether the worker is back in service.
     pub fn probed(
         &mut self,
@@ -140,6 +150,12 @@ impl Triage {
         };
         (record.is_probing, record.noted_ms) = (false, now_ms);
         let passed = own.is_some_and(|own| peer.is_none_or(|peer| own <= SLOWER * peer + MARGIN));
+        if std::mem::take(&mut record.is_late) {
+            if !passed && peer.is_some() {
+                record.take_out(Symptom::Slow("it answers far later than its peers".into()));
+            }
+            return false;
+        }
         if passed {
             record.symptom = None;
             record.score = record.score.min(SCORE_LIMIT - 1);
@@ -191,11 +207,18 @@ impl Triage {
                 record.restarted(worker.restarts, now_ms);
             }
             let ready = worker.filter(|worker| worker.state == WorkerState::Ready);
-            let (Some(worker), Some(symptom), false) = (ready, &record.symptom, record.is_probing)
-            else {
+            let Some(worker) = ready.filter(|_| !record.is_probing) else {
                 continue;
             };
             let peer = healthy_peer(fleet, config, worker, now_ms);
+            let Some(symptom) = &record.symptom else {
+                if record.is_late {
+                    record.is_probing = true;
+                    let worker = id.clone();
+                    orders.push(Order::Probe { worker, peer });
+                }
+                continue;
+            };
             let may_restart = peer.is_some()
                 && now_ms >= record.restart_from_ms
                 && !config.plan.workers[id].engine.is_attached();
@@ -242,6 +265,7 @@ impl Triage {
             deployment: place.deployment.clone(),
             score: 0,
             symptom: None,
+            is_late: false,
             setbacks: 0,
             noted_ms: now_ms,
             is_probing: false,

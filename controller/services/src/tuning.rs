@@ -236,7 +236,7 @@ impl Tuning {
                     plan,
                     training,
                     screened,
-                    visit: Visit::new(&self.adapters, &served, None),
+                    visit: Visit::new(&self.adapters, &served, None).for_job(item),
                     // A large file must not spend most of its turns on being encoded again.
                     keeps_slot_until: began + 2 * began.elapsed(),
                     interval: &mut interval,

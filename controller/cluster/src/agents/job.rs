@@ -97,12 +97,16 @@ pub(super) struct Counted {
     pub sent: Instant,
     /// Whether the job stays where it is even if its worker is slow.
     pub stays: bool,
-    /// The tokens of its inputs, if an encoder reads them. They tell its pace.
-    pub encoded: Option<u32>,
+    /// The tokens that the worker must read, until its first output.
+    pub prompt: Option<u32>,
 }
 
 impl Drop for Counted {
     fn drop(&mut self) {
+        // Clients may give up on a worker that hangs, long before its agent does.
+        if self.prompt.is_some() {
+            self.roster.prompt_pace(self, 0);
+        }
         self.roster.end(&self.agent, &self.worker);
     }
 }
@@ -201,6 +205,11 @@ impl JobStream {
         };
         match rx.next::<JobEvent>().await {
             Ok(Some(event)) if !event.is_last() => {
+                if let Some(counted) = &mut self.counted
+                    && let Some(tokens) = counted.prompt.take()
+                {
+                    counted.roster.prompt_pace(counted, tokens);
+                }
                 if let JobEvent::Tokens { tokens, .. } = &event
                     && let Some(reason) = self.paced(tokens.len() as u32)
                 {
@@ -233,7 +242,8 @@ impl JobStream {
     }
 
     fn end(&mut self, last: JobEvent) -> Result<JobEvent, AgentLost> {
-        let counted = self.counted.take().expect("a job with streams is counted");
+        let mut counted = self.counted.take().expect("a job with streams is counted");
+        counted.prompt = None;
         match last {
             JobEvent::Lost(loss) => {
                 let Loss { reason, crash } = loss.0;
@@ -244,9 +254,11 @@ impl JobStream {
             }
             // Otherwise short answers would never be measured.
             JobEvent::Done { .. } => {
-                let rest = self.pace.take().map(|pace| (pace.tokens, pace.since));
-                let whole = counted.encoded.map(|tokens| (tokens, self.sent));
-                if let Some((tokens @ 1.., since)) = rest.or(whole) {
+                if let Some(Pace {
+                    tokens: tokens @ 1..,
+                    since,
+                }) = self.pace
+                {
                     counted.roster.pace(&counted, tokens, since.elapsed());
                 }
             }

@@ -11,7 +11,6 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use izar_common::chat::Job;
 use izar_common::clock::wall_ms;
-use izar_common::engines::EngineKind;
 use izar_common::health::gpu::Health;
 use izar_common::health::{Report, WorkerReport};
 use izar_common::id::{DeploymentId, Hash, NodeId, TurnId, WorkerId};
@@ -57,6 +56,8 @@ struct Soft {
     fleet: Fleet,
     prefixes: Prefixes,
     paces: Paces,
+    /// The same for prompts, until the first output.
+    prompt_paces: Paces,
     triage: Triage,
     /// What agents have not been told yet. There is at most one for each suspect.
     acquittals: Vec<(NodeId, Fingerprint)>,
@@ -72,6 +73,7 @@ impl Soft {
         if now_ms < self.clock_ms {
             self.fleet.rewind(now_ms);
             self.paces = Paces::default();
+            self.prompt_paces = Paces::default();
             self.triage = Triage::default();
         }
         self.clock_ms = now_ms;
@@ -87,6 +89,7 @@ impl Roster {
             fleet,
             prefixes,
             paces: Paces::default(),
+            prompt_paces: Paces::default(),
             triage: Triage::default(),
             acquittals: Vec::new(),
             sessions: HashMap::new(),
@@ -343,9 +346,7 @@ impl Roster {
         // A job that was moved once, or that had to take a slow worker, stays. It would otherwise
         // move in circles.
         let stays = job.attempt > 0 || is_pinned || soft.fleet.agents[&agent].is_sick(&worker);
-        let model = config.models.get(&job.revision);
-        let is_encoded = !job.task.is_answer()
-            && model.is_some_and(|model| model.manifest.engine() == EngineKind::Encoder);
+        let prompt = why.tokens - why.chosen.cached_tokens;
         let (roster, why, sent) = (self.clone(), Some(why), Instant::now());
         Ok((
             Counted {
@@ -356,7 +357,7 @@ impl Roster {
                 why,
                 sent,
                 stays,
-                encoded: is_encoded.then_some(required.tokens),
+                prompt: (prompt > 0).then_some(prompt),
             },
             connection,
             suspicion,
@@ -443,7 +444,7 @@ impl Roster {
                 why,
                 sent,
                 stays,
-                encoded: None,
+                prompt: None,
             },
             tx,
             rx,
@@ -491,7 +492,7 @@ impl Roster {
             why: None,
             sent,
             stays: true,
-            encoded: None,
+            prompt: None,
         };
         match connection {
             Some(connection) => send(counted, &connection, job, origin).await,

@@ -96,3 +96,21 @@ fn a_restart_by_another_controller_is_not_repeated() {
     std::sync::Arc::make_mut(view.report.as_mut().unwrap()).workers[0].restarts = 1;
     assert_eq!(triage.orders(&fleet, &config, 7_000), []);
 }
+
+#[test]
+fn a_late_worker_is_taken_out_only_if_its_probe_is_slow_too() {
+    let (mut triage, mut fleet, config) = site();
+    for own in [FAST, SLOW] {
+        triage.late(&config, &id("m.0"), 0);
+        assert!(matches!(
+            triage.orders(&fleet, &config, 0)[..],
+            [Order::Probe { .. }]
+        ));
+        triage.probed(&id("m.0"), own, FAST, 0);
+        triage.mark(&mut fleet);
+        assert_eq!(
+            fleet.agents.values().any(|view| view.is_sick(&id("m.0"))),
+            own == SLOW
+        );
+    }
+}

@@ -13,10 +13,11 @@ use izar_common::wire::faults::{Crash, Faults, Fingerprint, Remedy};
 use izar_common::wire::handshake::Open;
 use izar_common::wire::{Tagged, level};
 use izar_common::{clock, probe};
+use izar_scheduler::fleet::AgentView;
 use izar_scheduler::room;
 use izar_scheduler::routing::Requirements;
 use izar_scheduler::sick::{self, Order};
-use izar_state::Placement;
+use izar_state::{Config, Placement};
 
 use super::Roster;
 use crate::agents::job::{Counted, Seat};
@@ -70,17 +71,12 @@ impl Roster {
         } = job;
         let config = self.config.borrow().clone();
         let place = config.plan.workers.get(worker)?;
-        let peer = |(id, other): &(&WorkerId, &Placement)| {
-            *id != worker
-                && (&other.deployment, other.revision) == (&place.deployment, place.revision)
-                && other.engine.is_like(&place.engine)
-        };
-        let peers = config.plan.workers.iter().filter(peer).map(|(id, _)| id);
+        let peers = peers(&config, worker, place);
         let soft = &mut *self.soft();
         let now_ms = soft.now_ms();
         let view = soft.fleet.agents.get(agent)?;
         if !view.is_sick(worker) {
-            let jobs = view.in_flight.get(worker).copied().unwrap_or(0) + view.others(worker);
+            let jobs = jobs_on(view, worker);
             soft.paces.note(worker, tokens, took, jobs, now_ms);
             let reason = soft.paces.compare(worker, peers, now_ms)?;
             log::warn!(agent:%, worker:%, reason; "a worker is far slower than its peers, and is taken out");
@@ -93,6 +89,20 @@ impl Roster {
             ..Requirements::any(&place.deployment, place.revision, now_ms)
         };
         (!job.stays && room::elsewhere(&soft.fleet, &config, &required)).then(|| reason.clone())
+    }
+
+    /// Records that a worker has read this many tokens of a prompt since the job was sent.
+    pub(in crate::agents) fn prompt_pace(&self, job: &Counted, tokens: u32) -> Option<()> {
+        let (config, worker) = (self.config.borrow().clone(), &job.worker);
+        let peers = peers(&config, worker, config.plan.workers.get(worker)?);
+        let soft = &mut *self.soft();
+        let now_ms = soft.now_ms();
+        let jobs = jobs_on(soft.fleet.agents.get(&job.agent)?, worker);
+        soft.prompt_paces
+            .note(worker, tokens, job.sent.elapsed(), jobs, now_ms);
+        soft.prompt_paces.compare(worker, peers, now_ms)?;
+        soft.triage.late(&config, worker, now_ms);
+        Some(())
     }
 
     /// Runs until the controller stops. A worker has at most one probe at a time.
@@ -147,7 +157,7 @@ impl Roster {
         }
     }
 
-    /// How long a worker takes for a probe. The time for several tokens starts with the first, because a busy
+    /// How long a worker takes for a probe. If its batch is full, the time starts with the first token, because an
     /// external engine lets the probe wait.
     async fn time_probe(self: &Arc<Self>, worker: &WorkerId) -> Option<Duration> {
         let config = self.config.borrow().clone();
@@ -160,13 +170,14 @@ impl Roster {
             worker: worker.clone(),
             numerics: None,
         };
+        let jobs = jobs_on(self.soft().fleet.agents.get(&place.agent)?, worker);
+        let may_wait = job.task.is_answer() && jobs >= place.engine.max_batch;
         let timing = async {
             let mut began = Instant::now();
-            let decodes = job.task.is_answer();
             let mut stream = self.submit_to(&seat, job, None).await;
             loop {
                 match stream.next().await.ok()? {
-                    JobEvent::Tokens { position: 0, .. } if decodes => began = Instant::now(),
+                    JobEvent::Tokens { position: 0, .. } if may_wait => began = Instant::now(),
                     JobEvent::Failed {
                         retryable: true, ..
                     } => return None,
@@ -177,4 +188,22 @@ impl Roster {
         };
         tokio::time::timeout(PROBE_TIMEOUT, timing).await.ok()?
     }
+}
+
+/// The workers that should be as fast as this one.
+fn peers<'a>(
+    config: &'a Config,
+    worker: &'a WorkerId,
+    place: &'a Placement,
+) -> impl Iterator<Item = &'a WorkerId> {
+    let is_peer = move |(id, other): &(&WorkerId, &Placement)| {
+        *id != worker
+            && (&other.deployment, other.revision) == (&place.deployment, place.revision)
+            && other.engine.is_like(&place.engine)
+    };
+    config.plan.workers.iter().filter(is_peer).map(|(id, _)| id)
+}
+
+fn jobs_on(view: &AgentView, worker: &WorkerId) -> u32 {
+    view.in_flight.get(worker).copied().unwrap_or(0) + view.others(worker)
 }
