@@ -24,7 +24,9 @@ pub struct Comparison {
 struct Probe {
     stream: Stream,
     ends_ms: u64,
-    first_token_ms: u64,
+    began_ms: u64,
+    /// The batch is full, so its time starts with its first token.
+    may_wait: bool,
     took: Option<Duration>,
 }
 
@@ -64,11 +66,14 @@ impl Comparison {
         }
         let worker = &self.own.stream.worker;
         let peer = self.peer.as_ref().and_then(|peer| peer.took);
-        let passed = roster
+        roster
             .triage
             .probed(worker, self.own.took, peer, world.now_ms);
         roster.triage.mark(&mut roster.fleet);
-        let result = if passed { "passes" } else { "fails" };
+        let agent = &self.own.stream.agent;
+        let is_sick = roster.fleet.agents[agent].is_sick(worker);
+        world.facts.blamed.extend(is_sick.then(|| agent.clone()));
+        let result = if is_sick { "fails" } else { "passes" };
         world.tell(format_args!(
             "{worker} {result} the probe of c{}",
             roster.index
@@ -83,9 +88,10 @@ impl Probe {
         let manifest = &roster.config.models[&place.revision].manifest;
         let job = probe::job(&place.deployment, place.revision, manifest, PROBE_TOKENS);
         Self {
+            may_wait: roster.jobs_on(&place.agent, &worker) >= place.engine.max_batch,
             stream: roster.submit_to(worker, job, None, world),
             ends_ms: world.now_ms + PROBE_TIMEOUT_MS,
-            first_token_ms: world.now_ms,
+            began_ms: world.now_ms,
             took: None,
         }
     }
@@ -93,9 +99,11 @@ impl Probe {
     fn has_ended(&mut self, roster: &mut Roster, world: &mut World) -> bool {
         while let Some(event) = roster.next_event(&mut self.stream, world) {
             match event {
-                JobEvent::Tokens { position: 0, .. } => self.first_token_ms = world.now_ms,
+                JobEvent::Tokens { position: 0, .. } if self.may_wait => {
+                    self.began_ms = world.now_ms
+                }
                 JobEvent::Done { .. } => {
-                    self.took = Some(Duration::from_millis(world.now_ms - self.first_token_ms))
+                    self.took = Some(Duration::from_millis(world.now_ms - self.began_ms))
                 }
                 _ => {}
             }

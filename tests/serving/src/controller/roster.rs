@@ -32,6 +32,7 @@ pub struct Roster {
     /// What agents have not been told yet.
     pub acquittals: Vec<(NodeId, Fingerprint)>,
     paces: Paces,
+    prompt_paces: Paces,
     inboxes: BTreeMap<StreamId, VecDeque<JobEvent>>,
     opened: u64,
 }
@@ -39,10 +40,12 @@ pub struct Roster {
 /// A job on an agent, until [`Roster::close`].
 pub struct Stream {
     id: StreamId,
-    agent: NodeId,
+    pub agent: NodeId,
     pub worker: WorkerId,
     /// It does not leave a slow worker.
     stays: bool,
+    /// When a request's job was sent, until its first event.
+    sent_ms: Option<u64>,
     /// The tokens since the last measurement, and its time.
     pace: Option<(u32, u64)>,
 }
@@ -60,6 +63,7 @@ impl Roster {
             triage: Triage::default(),
             acquittals: Vec::new(),
             paces: Paces::default(),
+            prompt_paces: Paces::default(),
             inboxes: BTreeMap::new(),
             opened: 0,
         }
@@ -95,6 +99,7 @@ impl Roster {
         let stays = job.attempt > 0 || self.fleet.agents[&place.agent].is_sick(&place.worker);
         Ok(Stream {
             stays,
+            sent_ms: Some(world.now_ms),
             ..self.submit_to(place.worker, job.clone(), Some(origin), world)
         })
     }
@@ -123,12 +128,14 @@ impl Roster {
             agent,
             worker,
             stays: true,
+            sent_ms: None,
             pace: None,
         }
     }
 
     pub fn close(&mut self, stream: &Stream, world: &mut World) {
         if self.inboxes.remove(&stream.id).is_some() {
+            self.prompt_pace(stream, 0, world.now_ms);
             self.fleet.end(&stream.agent, &stream.worker);
             world.send_down(&stream.agent, Down::Cancel(stream.id));
         }
@@ -142,6 +149,10 @@ impl Roster {
 
     pub fn next_event(&mut self, stream: &mut Stream, world: &mut World) -> Option<JobEvent> {
         let event = self.inboxes.get_mut(&stream.id)?.pop_front()?;
+        if !event.is_last() {
+            self.prompt_pace(stream, 1, world.now_ms);
+        }
+        stream.sent_ms = None;
         match (&event, &mut stream.pace) {
             (JobEvent::Tokens { .. }, None) => stream.pace = Some((0, world.now_ms)),
             (JobEvent::Tokens { tokens, .. }, Some((count, since_ms))) => {
@@ -187,6 +198,22 @@ impl Roster {
         }
     }
 
+    pub fn jobs_on(&self, agent: &NodeId, worker: &WorkerId) -> u32 {
+        let view = &self.fleet.agents[agent];
+        view.in_flight.get(worker).copied().unwrap_or(0) + view.others(worker)
+    }
+
+    fn prompt_pace(&mut self, stream: &Stream, tokens: u32, now_ms: u64) -> Option<()> {
+        let took = Duration::from_millis(now_ms - stream.sent_ms?);
+        let worker = &stream.worker;
+        let jobs = self.jobs_on(&stream.agent, worker);
+        self.prompt_paces.note(worker, tokens, took, jobs, now_ms);
+        self.prompt_paces
+            .compare(worker, peers(&self.config, worker), now_ms)?;
+        self.triage.late(&self.config, worker, now_ms);
+        Some(())
+    }
+
     /// Measures a job, and returns the reason if it should move.
     fn pace(&mut self, stream: &mut Stream, world: &mut World) -> Option<String> {
         let now_ms = world.now_ms;
@@ -196,15 +223,10 @@ impl Roster {
         let place = config.plan.workers.get(worker)?;
         let view = &self.fleet.agents[agent];
         if !view.is_sick(worker) {
-            let jobs = view.in_flight[worker] + view.others(worker);
+            let jobs = self.jobs_on(agent, worker);
             let took = Duration::from_millis(now_ms - since_ms);
             self.paces.note(worker, tokens, took, jobs, now_ms);
-            let planned = config.plan.workers.iter();
-            let peers =
-                planned.filter(|(id, other)| *id != worker && other.deployment == place.deployment);
-            let reason = self
-                .paces
-                .compare(worker, peers.map(|(id, _)| id), now_ms)?;
+            let reason = self.paces.compare(worker, peers(&config, worker), now_ms)?;
             self.triage.slow(&config, worker, &reason, now_ms);
             self.take_out(worker, &reason, world);
         }
@@ -221,4 +243,12 @@ impl Roster {
             .insert(self.config.plan.workers[worker].agent.clone());
         self.triage.mark(&mut self.fleet);
     }
+}
+
+fn peers<'a>(config: &'a Config, worker: &'a WorkerId) -> impl Iterator<Item = &'a WorkerId> {
+    let planned = &config.plan.workers;
+    let deployment = planned.get(worker).map(|place| &place.deployment);
+    planned
+        .keys()
+        .filter(move |id| *id != worker && Some(&planned[*id].deployment) == deployment)
 }
