@@ -330,6 +330,11 @@ impl Fleet {
     }
 }
 
+/// Whether a worker's agent has taken it out. Only a process that lives has numerics.
+pub(crate) fn fails_probes(worker: &WorkerReport) -> bool {
+    worker.state == WorkerState::Backoff && worker.numerics.is_some()
+}
+
 /// Whether a worker is ready, and has nothing to do.
 pub fn is_at_rest(worker: &WorkerReport) -> bool {
     worker.state == WorkerState::Ready && worker.load.jobs() == 0

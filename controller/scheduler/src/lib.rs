@@ -13,6 +13,7 @@ pub mod fixture;
 pub mod fleet;
 pub mod gpus;
 pub mod idle;
+mod no_place;
 mod offload;
 pub mod paces;
 pub mod planner;

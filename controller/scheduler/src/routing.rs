@@ -10,7 +10,7 @@
 //! holds the agents' last reports and the jobs that this controller has sent since; jobs of other
 //! controllers appear with the next report.
 
-use std::fmt;
+mod apart;
 
 use izar_admin_types::trace::{Candidate, Decision};
 use izar_common::chat::Class;
@@ -21,8 +21,8 @@ use izar_common::wire::faults::{Fingerprint, Suspicion};
 use izar_state::{Config, Deployment};
 
 use crate::fleet::{AgentView, Fleet};
+pub use crate::no_place::{NoPlace, States};
 use crate::prefixes::Prefixes;
-use crate::suspects;
 
 /// Jobs that a worker may have, in batches: one runs, the others wait. Jobs beyond that would wait
 /// longer than clients do, so the gateway refuses them at once (429), and the client can try
@@ -131,76 +131,6 @@ fn less_loaded(candidate: &Candidate, other: &Candidate) -> bool {
         < u64::from(other.jobs) * u64::from(candidate.max_batch)
 }
 
-/// Why no worker can take a job.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NoPlace {
-    #[error("there is no deployment {0}")]
-    NoDeployment(DeploymentId),
-    #[error("no replica of {deployment} is ready ({states})")]
-    NoReplicaReady {
-        deployment: DeploymentId,
-        states: States,
-    },
-    #[error("all {replicas} ready replicas of {deployment} are full")]
-    AllFull {
-        deployment: DeploymentId,
-        replicas: u32,
-    },
-    #[error(
-        "a worker of {deployment} crashed while it had this request, and no replica can be spared to retry it"
-    )]
-    Spared {
-        deployment: DeploymentId,
-        /// A crashed replica is expected back.
-        is_awaited: bool,
-    },
-    #[error("this request crashes workers")]
-    CrashesWorkers,
-}
-
-/// Counts the replicas that cannot take the job, by their state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct States {
-    /// No agent has been found for it yet.
-    pub unplaced: u32,
-    /// Its agent is not connected to this controller.
-    pub unreachable: u32,
-    /// Assigned to an agent that has not reported it yet.
-    pub unreported: u32,
-    pub fetching: u32,
-    pub loading: u32,
-    pub backoff: u32,
-    /// Its GPU or its server is not healthy.
-    pub fenced: u32,
-    /// Ready, but with another revision of the model.
-    pub other_revision: u32,
-}
-
-impl fmt::Display for States {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let parts = [
-            (self.unplaced, "without an agent"),
-            (self.unreachable, "unreachable"),
-            (self.unreported, "starting"),
-            (self.fetching, "fetching the model"),
-            (self.loading, "loading the model"),
-            (self.backoff, "failed and waiting for a restart"),
-            (self.fenced, "on an unhealthy GPU or server"),
-            (self.other_revision, "with another revision"),
-        ];
-        let mut separator = "";
-        for (count, words) in parts.into_iter().filter(|(count, _)| *count > 0) {
-            write!(f, "{separator}{count} {words}")?;
-            separator = ", ";
-        }
-        if separator.is_empty() {
-            f.write_str("none is wanted")
-        } else {
-            Ok(())
-        }
-    }
-}
-
 /// Chooses the worker for a job.
 pub fn place(
     fleet: &Fleet,
@@ -276,7 +206,7 @@ fn confine<'a>(
     if let Some(request) = required.request {
         let suspicion = fleet.suspects.judge(request)?;
         if suspicion != Suspicion::None {
-            let worker = suspects::worker_for(fleet, config, required, request, suspicion)?;
+            let worker = apart::worker_for(fleet, config, required, request, suspicion)?;
             return Ok((suspicion, Some(worker)));
         }
     }
@@ -432,7 +362,7 @@ fn candidate(
 }
 
 /// Counts the states of the replicas when none can take the job.
-pub(crate) fn not_ready(fleet: &Fleet, config: &Config, required: &Requirements<'_>) -> NoPlace {
+fn not_ready(fleet: &Fleet, config: &Config, required: &Requirements<'_>) -> NoPlace {
     let mut states = States::default();
     let wanted = config
         .deployments

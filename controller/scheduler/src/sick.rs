@@ -13,7 +13,7 @@ use izar_common::id::{DeploymentId, NodeId, WorkerId};
 use izar_common::wire::faults::Restart;
 use izar_state::Config;
 
-use crate::fleet::{AgentView, Fleet};
+use crate::fleet::{AgentView, Fleet, fails_probes};
 use crate::planted::Bug;
 use crate::restarts::Failing;
 use crate::routing::{self, Requirements};
@@ -315,11 +315,6 @@ fn doubled((first_ms, most_ms): (u64, u64), times: u32) -> u64 {
 fn reported<'a>(view: &'a AgentView, id: &WorkerId) -> Option<&'a WorkerReport> {
     let mut workers = view.workers().iter();
     workers.find(|worker| view.connected && worker.worker == *id)
-}
-
-/// Whether a worker's agent has taken it out. Only a process that lives has numerics.
-pub(crate) fn fails_probes(worker: &WorkerReport) -> bool {
-    worker.state == WorkerState::Backoff && worker.numerics.is_some()
 }
 
 /// Whether a replica is between two processes. Nothing waits for one that cannot start.

@@ -145,6 +145,10 @@ impl Agent {
         if let Some(jobs) = self.replica.take().and_then(|old| old.jobs()) {
             jobs.close("the worker was stopped");
         }
+        // Nothing has to wait for the restart of a worker that is removed.
+        world.facts.restarts.pop_if(|(server, at_ms)| {
+            *server == self.server.name && world.now_ms < *at_ms + world.scenario.load_ms
+        });
         self.replica = wanted.map(|(id, place)| {
             Replica::new(WorkerSpec {
                 worker: id.clone(),

@@ -157,13 +157,13 @@ fn check_remedies(world: &World) -> Result<()> {
         "failing workers got {} requests",
         facts.errors
     );
-    for pair in facts.restarts_ms.windows(2) {
+    for pair in facts.restarts.windows(2) {
         // Two controllers can each order one before either has the other's report.
         let known_ms = scenario.lag_ms + 2 * TICK_MS;
-        let gap_ms = pair[1] - pair[0];
+        let gap_ms = pair[1].1 - pair[0].1;
         ensure!(
             gap_ms >= scenario.load_ms || (scenario.controllers > 1 && gap_ms <= known_ms),
-            "two replicas were restarted together, at {pair:?} ms"
+            "two replicas were restarted together: {pair:?}"
         );
     }
     Ok(())

@@ -55,8 +55,8 @@ pub struct Facts {
     pub poisonings: u32,
     /// The requests that sick engines have failed.
     pub errors: usize,
-    /// When a worker of the first model was restarted on a controller's order.
-    pub restarts_ms: Vec<u64>,
+    /// Where and when a worker of the first model was restarted on a controller's order.
+    pub restarts: Vec<(NodeId, u64)>,
 }
 
 /// Identifies a job's stream.

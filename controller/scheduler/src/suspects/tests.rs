@@ -6,7 +6,9 @@ use izar_common::wire::faults::{CRASH_MEMORY_MS, Faults};
 
 use super::*;
 use crate::fixture::{config, crash, fleet};
+use crate::fleet::Fleet;
 use crate::prefixes::Prefixes;
+use crate::routing::{self, Requirements};
 
 const TWO: &str = "a1 m.0 ready 0 0 0\na1 m.1 ready 0 0 0";
 
@@ -127,4 +129,17 @@ fn the_last_chance_is_on_the_model_of_the_first_crash() {
         fleet.crashed(&a1(), crash);
     }
     assert!(matches!(place(&fleet, 7), Err(NoPlace::Spared { .. })));
+}
+
+#[test]
+fn a_suspect_waits_for_a_sole_replica_that_is_expected_back() {
+    let mut fleet = fleet("a1 m.0 loading 0 0 0", 0);
+    fleet.crashed(&a1(), crash(1, &[(7, Suspicion::None)]));
+    assert!(matches!(
+        place(&fleet, 7),
+        Err(NoPlace::Spared {
+            is_awaited: true,
+            ..
+        })
+    ));
 }

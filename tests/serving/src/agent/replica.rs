@@ -130,7 +130,10 @@ impl Replica {
         {
             world.facts.blamed.insert(server.name.clone());
             if self.spec.deployment == world.route[0] {
-                world.facts.restarts_ms.push(world.now_ms);
+                world
+                    .facts
+                    .restarts
+                    .push((server.name.clone(), world.now_ms));
             }
             self.end("is restarted by a controller", Cause::Ended, server, world);
         }
