@@ -17,6 +17,9 @@ const REFUSED: Outcome = Outcome::Failed("request_crashes_workers");
 /// The requests of one controller that a failing worker may get.
 const ERRORS: usize = 20;
 
+/// A queue probes its estimate only after it has refused a request, which a quiet controller may get late.
+const LATE_REFUSALS: usize = 4;
+
 /// Holds at every moment. `healthy` counts the engines that work.
 pub fn under_poison(healthy: u32, world: &World) -> Result<()> {
     let crashes = world.facts.poisonings;
@@ -99,6 +102,10 @@ fn check_call(call: &Call, scenario: &Scenario) -> Result<()> {
     let has_peer = scenario.replicas > 1;
     let must_finish = match scenario.fault {
         Fault::Kills => scenario.has_fallback || call.moves > 0,
+        // The poison can take both sole replicas down, and later calls use up their retries meanwhile.
+        Fault::Poison(_) if !has_peer && scenario.has_fallback => {
+            call.moves > 0 && call.began_ms < scenario.strikes_ms() + 1_000
+        }
         Fault::Poison(_) => has_peer || call.moves > 0,
         Fault::Sick(Crawls | FailsRequests) => has_peer,
         Fault::Stall | Fault::BadRequests | Fault::Overload(None) => true,
@@ -173,11 +180,13 @@ fn check_recovery(healthy: u32, world: &World) -> Result<()> {
     let scenario = &world.scenario;
     ensure!(healthy >= scenario.replicas, "only {healthy} replicas work");
     let window = scenario.recovers_ms()..scenario.closes_ms();
+    let mut refusals = 0;
     for call in good_calls(window.clone(), world) {
         let is_normal =
             call.outcome == Outcome::Answered { by_fallback: false } && call.retries == 0;
+        refusals += usize::from(!is_normal);
         ensure!(
-            is_normal,
+            is_normal || (call.kind == Kind::Urgent && refusals <= LATE_REFUSALS),
             "call {} ends as {:?}, after {} retries",
             call.number,
             call.outcome,

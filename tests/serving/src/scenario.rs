@@ -97,7 +97,8 @@ impl Scenario {
                 rng.random_range(400..1_000)
             },
             load_ms: pick(rng, &[500, 2_000, 5_000, 15_000]),
-            hang_timeout_ms: if fault == Fault::Stall {
+            // Neither a stall nor the step of a full, crawling batch may count as a hang.
+            hang_timeout_ms: if matches!(fault, Fault::Stall | Fault::Sick(Crawls)) {
                 120_000
             } else {
                 pick(rng, &[5_000, 10_000])
