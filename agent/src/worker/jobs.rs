@@ -315,9 +315,8 @@ mod interleavings;
 
 #[cfg(test)]
 mod tests {
-    use izar_common::chat::{DIMENSIONS, Inputs, Logprobs, Task, Token};
+    use izar_common::chat::{Inputs, Logprobs, Task, Token};
 
-    use super::inbox::*;
     use super::*;
     use izar_common::chat::{Class, Finish, Sampling, Usage};
     use izar_common::id::{Hash, TurnId};

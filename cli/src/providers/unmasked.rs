@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 
 use anyhow::anyhow;
-use izar_admin_types::filters::{Filter, Filters};
+use izar_admin_types::filters::{Filter, Filters, List, Side, Verdict};
 use izar_admin_types::routes::ProviderInfo;
 use izar_client::admin::Admin;
 use izar_common::id::ProjectId;
-use izar_state::filter::{List, Side, Verdict};
 
 pub const FIX: &str = "with izar filters set, give it a list with the line `[personal] pseudonymize id-number bank-card mobile-number email-address`";
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use izar_common::id::{Hash, ProjectId};
 use izar_common::seal::Namer;
 pub use izar_state::access::filters::Filter;
-pub use izar_state::filter::Hit;
-use izar_state::filter::{Findings, Labels, List, Pseudonyms, Screen, Side, Syntax, Verdict};
+use izar_state::filter::{Findings, Labels, Pseudonyms, Screen, Syntax};
+pub use izar_state::filter::{Hit, List, Side, Verdict};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

@@ -4,6 +4,7 @@
 use izar_common::chat::{Finish, Logprobs, Token, Usage};
 use proptest::prelude::*;
 
+use super::inbox::*;
 use super::*;
 use crate::fixtures::job;
 
