@@ -14,6 +14,7 @@ export const CODES = {
   class_not_allowed: "X-Izar-Class 高于项目的优先级。去掉该请求头。",
   clock_skew: "签名请求的时间戳偏差超过 300 秒（40102）。校准时钟后重新签名。",
   content_filter: "内容被项目的敏感词表或安全护栏拦截。请修改措辞。",
+  changed_meanwhile: "该知识库或文档同时被其他请求修改。请重新读取后再修改。",
   context_busy: "该会话的另一个请求正在执行或刚刚结束。稍后重试。",
   context_length_exceeded: "输入超出模型的上下文长度。请缩短输入，或开始新对话。",
   context_not_found: "会话不存在、已过期或已删除。开始新的会话。",

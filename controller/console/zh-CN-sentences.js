@@ -67,6 +67,8 @@ export const SENTENCES = {
   "it has already ended": "该任务已结束",
   "another command changed the controllers at the same time; see izar controllers list":
     "控制器成员同时被其他操作修改，请查看 izar controllers list",
+  "another request changed the same thing at the same time; check it and try again":
+    "该对象同时被其他请求修改，请确认后重试",
   "key {0} or its project has expired": "{0} 或其所属项目已过期",
   "the scopes of key {0} or its project do not allow this": "此操作超出 {0} 或其所属项目的权限范围",
 

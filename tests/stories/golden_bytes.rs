@@ -26,6 +26,7 @@ pub mod ageing;
 mod agent;
 pub mod bills;
 pub mod commands;
+pub mod concurrent;
 pub mod erasures;
 mod faults;
 pub mod histories;

@@ -65,6 +65,8 @@ pub enum Error {
     DiskFull,
     #[error("another turn of this context is running or has just finished; retry shortly")]
     ContextBusy,
+    #[error("another request changed the same thing at the same time; check it and try again")]
+    ChangedMeanwhile,
     #[error(
         "this controller cannot read the stored conversation or file; use another controller, or ask an operator to repair or restore the tenant's storage"
     )]
@@ -393,6 +395,7 @@ impl Error {
             Error::UnknownItem { .. } => row(404, REQUEST, "not_found", None),
             Error::DiskFull => row(507, SERVER, "disk_full", None),
             Error::ContextBusy => row(409, REQUEST, "context_busy", Some(1)),
+            Error::ChangedMeanwhile => row(409, REQUEST, "changed_meanwhile", None),
             Error::MissingText => row(503, SERVER, "storage_unavailable", Some(1)),
             Error::ObjectStore { .. } => row(503, SERVER, "object_store_unavailable", Some(2)),
             Error::NoMetrics => row(403, REQUEST, "metrics_not_shown", None),
@@ -600,6 +603,7 @@ impl From<Rejection> for Error {
             Rejection::OldNonce { now_ms } => Error::Skewed { now_ms },
             Rejection::UnknownContext(_) => Error::UnknownContext,
             Rejection::ContextBusy => Error::ContextBusy,
+            Rejection::Outdated => Error::ChangedMeanwhile,
             Rejection::UnknownItem(id) => Error::UnknownItem { id: id.to_string() },
             Rejection::ContextFull | Rejection::Finished => Error::Invalid {
                 field: None,

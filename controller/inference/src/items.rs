@@ -13,6 +13,7 @@ use izar_common::tasks;
 use izar_consensus::raft::Raft;
 use izar_state::base::text::TextId;
 use izar_state::command::{Command, Rejection, Reply};
+use izar_state::expected::{ATTEMPTS, Expected};
 use izar_state::items::{Class, Item, Kind, Order, PART_BYTES, Part, Window};
 use izar_state::{Config, State};
 use serde::de::DeserializeOwned;
@@ -71,6 +72,19 @@ pub fn following(previous: &Item, new: Item) -> Item {
     Item { id, ..new }
 }
 
+/// Runs `attempt`, which reads and then calls [`Items::put_if`], until no other change comes in between.
+pub async fn repeating<T, F: Future<Output = Result<T, Error>>>(
+    attempt: impl Fn() -> F,
+) -> Result<T, Error> {
+    for _ in 1..ATTEMPTS {
+        match attempt().await {
+            Err(Error::ChangedMeanwhile) => {}
+            ended => return ended,
+        }
+    }
+    attempt().await
+}
+
 /// Stores, finds, reads and erases items.
 pub struct Items {
     pub(crate) raft: Raft,
@@ -121,6 +135,17 @@ impl Items {
         for part in content.chunks(PART_BYTES) {
             writer.write(part).await?;
         }
+        Ok(writer.item.clone())
+    }
+
+    /// Stores an item that has only a label, unless what that was computed from has changed.
+    pub async fn put_if(
+        &self,
+        expected: Vec<Expected>,
+        item: Item,
+        label: &impl Serialize,
+    ) -> Result<Item, Error> {
+        let writer = Writer::begin_if(self, expected, item, label, 0).await?;
         Ok(writer.item.clone())
     }
 
@@ -269,12 +294,24 @@ pub struct Writer<'a> {
     items: &'a Items,
     item: Item,
     written: u16,
+    /// What the label depends on.
+    expected: Vec<Expected>,
 }
 
 impl<'a> Writer<'a> {
     /// Stores the label of an item whose content has `bytes`.
     pub async fn begin(
         items: &'a Items,
+        item: Item,
+        label: &impl Serialize,
+        bytes: usize,
+    ) -> Result<Self, Error> {
+        Self::begin_if(items, Vec::new(), item, label, bytes).await
+    }
+
+    async fn begin_if(
+        items: &'a Items,
+        expected: Vec<Expected>,
         mut item: Item,
         label: &impl Serialize,
         bytes: usize,
@@ -289,6 +326,7 @@ impl<'a> Writer<'a> {
             items,
             item,
             written: 0,
+            expected,
         };
         writer.write(&label).await?;
         Ok(writer)
@@ -320,8 +358,11 @@ impl<'a> Writer<'a> {
             bytes: sealed.len() as u32,
             at_ms: 0,
         };
+        let level = items.raft.state().read(State::usable_level);
+        let expected = std::mem::take(&mut self.expected);
+        let command = Command::Items(Order::Put(part, sealed)).expecting(expected, level);
         let began = Instant::now();
-        order(&items.raft, Order::Put(part, sealed)).await?;
+        propose(&items.raft, command).await?;
         drop(room);
         self.written += 1;
         if place.is_some() && self.written < item.parts && items.others_are_active(&item.tenant) {
@@ -346,7 +387,11 @@ impl Drop for Writer<'_> {
 }
 
 async fn order(raft: &Raft, order: Order) -> Result<(), Error> {
-    match raft.propose(Command::Items(order)).await? {
+    propose(raft, Command::Items(order)).await
+}
+
+async fn propose(raft: &Raft, command: Command) -> Result<(), Error> {
+    match raft.propose(command).await? {
         Reply::Done => Ok(()),
         Reply::Rejected(rejection) => Err(rejection.into()),
     }

@@ -93,6 +93,12 @@ impl State {
                 now_ms,
                 command,
             } => self.run_authorized(step, proposer, authority, *now_ms, command),
+            Command::IfUnchanged { expected, command } => {
+                match expected.iter().all(|one| self.is_as_expected(one)) {
+                    true => self.run(step, proposer, command),
+                    false => Err(Rejection::Outdated),
+                }
+            }
 
             // Base
             Command::PurgeLog { through } => {

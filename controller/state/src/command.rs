@@ -8,7 +8,7 @@ use izar_common::health::gpu::{Action, Hold, RepairOutcome};
 use izar_common::id::{DeploymentId, GpuId, Hash, KeyId, NodeId, ProjectId, TenantId, TurnId};
 use izar_common::manifest::Manifest;
 use izar_common::tls::Revocation;
-use izar_common::wire::level::FIRST;
+use izar_common::wire::level::{FIRST, FOURTH};
 use izar_common::wire::peer::raw;
 use izar_common::wire::{Tagged, Wire};
 use serde::{Deserialize, Serialize};
@@ -38,6 +38,7 @@ use crate::deployments::rollouts::Rollout;
 use crate::deployments::routes::Route;
 use crate::deployments::scaling::ScalingChange;
 use crate::erasures::Erasure;
+use crate::expected::Expected;
 use crate::items::{self, Part};
 use crate::sites::Order;
 use crate::sites::merge::SharedRow;
@@ -302,6 +303,11 @@ pub enum Command {
         deployment: DeploymentId,
         rollout: Option<Box<Tagged<Rollout>>>,
     },
+    /// Runs `command` only if what it was computed from has not changed since.
+    IfUnchanged {
+        expected: Vec<Expected>,
+        command: Box<Command>,
+    },
 }
 
 /// What a call does.
@@ -323,6 +329,15 @@ impl Command {
             deployment,
             rollout,
         }
+    }
+
+    /// Makes the command depend on what its proposer has read. Below feature level 4, that cannot be compared.
+    pub fn expecting(self, expected: Vec<Expected>, usable_level: u16) -> Self {
+        if expected.is_empty() || usable_level < FOURTH {
+            return self;
+        }
+        let command = Box::new(self);
+        Self::IfUnchanged { expected, command }
     }
 
     /// The feature level that a group must have before this may be proposed (`state/cluster/level`).
@@ -381,6 +396,7 @@ impl Command {
             Command::Authorized { command, .. } => {
                 command.level().max(izar_common::wire::level::THIRD)
             }
+            Command::IfUnchanged { command, .. } => command.level().max(FOURTH),
             Command::RegisterModel(manifest) => manifest.level(),
             Command::RepeatErasures(all) => all.iter().map(Erasure::level).fold(FIRST, u16::max),
             Command::Erasures(_) | Command::SubmitForUser { .. } => izar_common::wire::level::THIRD,
@@ -419,6 +435,7 @@ impl Command {
             | Command::Audit(audit::Order::AddTextKey(_)) => true,
             Command::Erasures(order) => order.text_count() > 0,
             Command::Authorized { command, .. }
+            | Command::IfUnchanged { command, .. }
             | Command::Administer {
                 effect: Effect::Change(command),
                 ..
@@ -441,6 +458,7 @@ impl Command {
                 effect: Effect::Change(command),
                 ..
             }
+            | Command::IfUnchanged { command, .. }
             | Command::Authorized { command, .. } => command.new_members(),
             _ => None,
         }
@@ -537,6 +555,9 @@ impl Command {
                     ..
                 } => reason.len(),
                 Command::Authorized { command, .. } => command.weight(),
+                Command::IfUnchanged { expected, command } => {
+                    expected.len() * (FIXED + POLICY) + command.weight()
+                }
                 Command::Administer { call, effect } => {
                     let inner = match effect {
                         Effect::Change(command) => command.weight(),

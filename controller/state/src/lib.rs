@@ -44,6 +44,7 @@ mod config;
 pub mod conversations;
 pub mod deployments;
 pub mod erasures;
+pub mod expected;
 pub mod fixture;
 pub mod items;
 pub mod partner;

@@ -69,6 +69,7 @@ commands! {
     ClearCache => Clients,
     Administer => Clients,
     Authorized => Clients,
+    IfUnchanged => Drawn(Draw::change_tenant),
 
     RegisterModel => Drawn(Draw::register_model),
     RemoveModel => Drawn(Draw::remove_model),
@@ -183,6 +184,7 @@ pub fn count(batch: &Batch, replies: &[Reply]) {
     for (mut command, _) in done {
         trace::count(name(command));
         while let Command::Authorized { command: inner, .. }
+        | Command::IfUnchanged { command: inner, .. }
         | Command::Administer {
             effect: Effect::Change(inner),
             ..

@@ -27,6 +27,7 @@ const ORDER: &[&str] = &[
     "calendar",
     "reports",
     "config",
+    "expected",
     "command",
     "tables",
     "apply",

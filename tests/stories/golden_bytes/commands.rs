@@ -101,6 +101,7 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::SetRoute { .. } => "set-route",
         Command::SetMembers(_) => "set-members",
         Command::SetNote { .. } => "set-note",
+        Command::IfUnchanged { .. } => "if-unchanged",
         Command::Authorized { .. } => "authorized",
         Command::Remove(_) => "remove",
         Command::AdoptTurn(_) => "adopt-turn",
@@ -152,6 +153,7 @@ pub(super) fn commands(frames: &mut Frames) {
         .chain([super::scaling::scale(), super::rollouts::set_rollout()])
         .chain([super::bills::set_display_name()])
         .chain([super::bills::release_tokens()])
+        .chain([super::concurrent::if_unchanged()])
         .chain([set_options(name("echo"))])
         .chain([Command::ClearCache(Some(name("bank")))])
         .chain([

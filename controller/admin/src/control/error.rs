@@ -33,6 +33,9 @@ pub enum Error {
     NotFound(String),
     #[error("{0}")]
     Conflict(String),
+    /// What the handler has read is no longer current. `orders::repeating` starts it again.
+    #[error("{0}")]
+    Outdated(String),
     /// There is no quorum now. The caller can try again.
     #[error("the cluster cannot commit changes right now: {0}")]
     Unavailable(String),
@@ -55,7 +58,7 @@ impl Error {
             Self::Token(_) => StatusCode::UNAUTHORIZED,
             Self::Forbidden | Self::Role(_) => StatusCode::FORBIDDEN,
             Self::NotFound(_) => StatusCode::NOT_FOUND,
-            Self::Conflict(_) => StatusCode::CONFLICT,
+            Self::Conflict(_) | Self::Outdated(_) => StatusCode::CONFLICT,
             Self::Unavailable(_)
             | Self::Unconfirmed
             | Self::ObjectStore(_)
@@ -131,6 +134,7 @@ impl From<Rejection> for Error {
             | Rejection::UnknownSilence
             | Rejection::UnknownTurn(_) => Self::NotFound(text),
             Rejection::KeyExpired(_) | Rejection::OutOfScope(_) => Self::Token(text),
+            Rejection::Outdated | Rejection::ChangedMeanwhile(_) => Self::Outdated(text),
             Rejection::KeyExists(_)
             | Rejection::Finished
             | Rejection::Held { .. }
@@ -146,7 +150,6 @@ impl From<Rejection> for Error {
             | Rejection::ModelInUse { .. }
             | Rejection::OutdatedPlan
             | Rejection::MembersChanged
-            | Rejection::ChangedMeanwhile(_)
             | Rejection::Level { .. }
             | Rejection::NotHeld(_)
             | Rejection::Quarantined(_)

@@ -12,13 +12,14 @@ use izar_state::access::keys::{self, Credential};
 use izar_state::access::policy::Policy;
 use izar_state::access::tenants::DEFAULT;
 use izar_state::command::{Command, Rejection};
+use izar_state::expected::Expected;
 use izar_state::{Key, KeyStatus};
 use rand::Rng;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
-use super::orders::{JsonBody, in_range, read};
+use super::orders::{JsonBody, in_range, read, repeating};
 use super::policy::{self, Changes};
 use super::roles::Role;
 use super::separation::{WITHOUT_DATA, opens_data, pending};
@@ -167,13 +168,16 @@ pub async fn approve(
     body: JsonBody<Approval>,
 ) -> Result<Json<KeyView>, Error> {
     let Approval { operations } = read(body).await?;
-    let key = find(&control, &id).await?;
-    if !key.policy.is_pending() {
-        return Err(Error::Conflict(format!("key {} is not pending", key.id)));
-    }
     let changes = Changes::from_iter([("operations".to_owned(), operations)]);
-    let policy = policy::changed(&key.policy, &changes)?;
-    store_policy(&control, key, policy).await
+    repeating(|| async {
+        let key = find(&control, &id).await?;
+        if !key.policy.is_pending() {
+            return Err(Error::Conflict(format!("key {} is not pending", key.id)));
+        }
+        let policy = policy::changed(&key.policy, &changes)?;
+        store_policy(&control, key, policy).await
+    })
+    .await
 }
 
 pub async fn set_policy(
@@ -183,10 +187,13 @@ pub async fn set_policy(
     body: JsonBody<Changes>,
 ) -> Result<Json<KeyView>, Error> {
     let changes = read(body).await?;
-    let key = find(&control, &id).await?;
-    let policy = policy::changed(&key.policy, &changes)?;
-    check_access(&control, &caller, &key.policy, &policy).await?;
-    store_policy(&control, key, policy).await
+    repeating(|| async {
+        let key = find(&control, &id).await?;
+        let policy = policy::changed(&key.policy, &changes)?;
+        check_access(&control, &caller, &key.policy, &policy).await?;
+        store_policy(&control, key, policy).await
+    })
+    .await
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -217,12 +224,12 @@ async fn store_policy(
     key: KeyView,
     policy: Policy,
 ) -> Result<Json<KeyView>, Error> {
-    control
-        .order(Command::SetPolicy {
-            key: key.id.clone(),
-            policy: policy.clone(),
-        })
-        .await?;
+    let expected = vec![Expected::Policy(key.id.clone(), key.policy.clone().into())];
+    let command = Command::SetPolicy {
+        key: key.id.clone(),
+        policy: policy.clone(),
+    };
+    control.order_if(expected, command).await?;
     log::info!(key:% = key.id; "key changed");
     Ok(Json(KeyView { policy, ..key }))
 }

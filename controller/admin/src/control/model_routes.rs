@@ -11,10 +11,11 @@ use izar_common::wire::Tagged;
 use izar_state::Config;
 use izar_state::command::Command;
 use izar_state::deployments::routes::{Route, Target};
+use izar_state::expected::Expected;
 
 use super::error::Error;
 use super::listings::{Asked, Reading, query};
-use super::orders::{JsonBody, check_name, read};
+use super::orders::{JsonBody, check_name, read, repeating};
 use super::{Control, Shared};
 use crate::monitor::history::{Routed, Traffic};
 
@@ -52,7 +53,7 @@ pub(super) async fn set(
     let config = control.current().await?;
     place_hosted(&control, &config, &mut route)
         .map_err(|reason| Error::Invalid(format!("route {name}: {reason}")))?;
-    store(&control, name, route).await
+    store(&control, Vec::new(), name, route).await
 }
 
 pub(super) async fn set_weights(
@@ -61,17 +62,21 @@ pub(super) async fn set_weights(
     body: JsonBody<SetWeights>,
 ) -> Result<Json<RouteInfo>, Error> {
     let (name, order) = (check_name(&name)?, read(body).await?);
-    let mut route = find(&*control.current().await?, &name)?;
-    for (id, weight) in order.weights {
-        let target = route.targets.iter_mut().find(|one| one.deployment == id);
-        let missing = || {
-            Error::Invalid(format!(
-                "route {name} has no weighted target {id}; add it with izar routes set"
-            ))
-        };
-        target.ok_or_else(missing)?.weight = weight;
-    }
-    store(&control, name, route).await
+    repeating(|| async {
+        let mut route = find(&*control.current().await?, &name)?;
+        let expected = vec![Expected::Route(name.clone(), Tagged(route.clone()))];
+        for (id, weight) in &order.weights {
+            let target = route.targets.iter_mut().find(|one| one.deployment == *id);
+            let missing = || {
+                Error::Invalid(format!(
+                    "route {name} has no weighted target {id}; add it with izar routes set"
+                ))
+            };
+            target.ok_or_else(missing)?.weight = *weight;
+        }
+        store(&control, expected, name.clone(), route).await
+    })
+    .await
 }
 
 /// Returns the route as it was.
@@ -95,16 +100,15 @@ pub(super) async fn remove(
 
 async fn store(
     control: &Control,
+    expected: Vec<Expected>,
     name: DeploymentId,
     route: Route,
 ) -> Result<Json<RouteInfo>, Error> {
-    let route = Some(Tagged(route));
-    control
-        .order(Command::SetRoute {
-            name: name.clone(),
-            route,
-        })
-        .await?;
+    let command = Command::SetRoute {
+        name: name.clone(),
+        route: Some(Tagged(route)),
+    };
+    control.order_if(expected, command).await?;
     log::info!(route:% = name; "route set");
     let config = control.current().await?;
     describe(control, &config, &recent(control), &name).map(Json)
@@ -143,9 +147,8 @@ fn place_hosted(control: &Control, config: &Config, route: &mut Route) -> Result
 }
 
 fn find(config: &Config, name: &DeploymentId) -> Result<Route, Error> {
-    let route = config.routes.get(name).map(|route| route.0.clone());
-    route
-        .or_else(|| config.aliases.get(name).cloned().map(Route::to))
+    config
+        .route_or_alias(name)
         .ok_or_else(|| Error::NotFound(format!("there is no route {name}; see izar routes list")))
 }
 

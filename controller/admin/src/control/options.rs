@@ -7,11 +7,12 @@ use izar_common::wire::Tagged;
 use izar_state::REPLICA_LIMIT;
 use izar_state::command::Command;
 use izar_state::deployments::options::{DeploymentOptions, Options};
+use izar_state::expected::Expected;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
-use super::orders::{JsonBody, check_name, in_range, read};
+use super::orders::{JsonBody, check_name, in_range, read, repeating};
 use super::{Control, Shared};
 
 /// The longest time before a replica is added or drained. Loads repeat daily.
@@ -93,24 +94,36 @@ pub(super) async fn change(
     name: DeploymentId,
     order: SetOptions,
 ) -> Result<DeploymentOptions, Error> {
+    repeating(|| try_change(control, name.clone(), &order)).await
+}
+
+async fn try_change(
+    control: &Control,
+    name: DeploymentId,
+    order: &SetOptions,
+) -> Result<DeploymentOptions, Error> {
     let config = control.current().await?;
     let deployment = config.aliases.get(&name).cloned().unwrap_or(name);
 
     let was = config.options_of(&deployment);
     let options = Tagged(order.over(&was)?);
-    if let Some(deployed) = config.any_deployment(&deployment) {
+    let deployed = config.any_deployment(&deployment).cloned().map(Box::new);
+    if let Some(deployed) = &deployed {
         check_bounds(deployed.replicas, &options)?;
     }
+    let expected = vec![
+        Expected::Deployment(deployment.clone(), deployed),
+        Expected::Options(deployment.clone(), was.clone()),
+    ];
     let new = DeploymentOptions {
         deployment,
         options,
     };
-    control
-        .order(Command::SetOptions {
-            was,
-            new: new.clone(),
-        })
-        .await?;
+    let command = Command::SetOptions {
+        was,
+        new: new.clone(),
+    };
+    control.order_if(expected, command).await?;
     log::info!(deployment:% = new.deployment; "deployment options changed");
     Ok(new)
 }

@@ -15,7 +15,8 @@ use izar_scheduler::planner;
 use izar_state::access::authority::Authority;
 use izar_state::audit::acts::Call;
 use izar_state::command::{Command, Effect, Rejection, Reply};
-use izar_state::{Config, REPLICA_LIMIT};
+use izar_state::expected::{ATTEMPTS, Expected};
+use izar_state::{Config, REPLICA_LIMIT, State};
 use serde::de::DeserializeOwned;
 
 use super::Control;
@@ -119,8 +120,31 @@ pub(super) fn check_name(name: &str) -> Result<DeploymentId, Error> {
     Ok(id)
 }
 
+/// Runs `attempt`, which reads and then calls [`Control::order_if`], until no other change comes in between.
+pub(super) async fn repeating<T, F: Future<Output = Result<T, Error>>>(
+    attempt: impl Fn() -> F,
+) -> Result<T, Error> {
+    for _ in 1..ATTEMPTS {
+        match attempt().await {
+            Err(Error::Outdated(_)) => {}
+            ended => return ended,
+        }
+    }
+    attempt().await
+}
+
 impl Control {
-    /// Proposes a command, and waits until this node has applied it.
+    /// Like [`Self::order`], for a command that was computed from `expected`.
+    pub(super) async fn order_if(
+        &self,
+        expected: Vec<Expected>,
+        command: Command,
+    ) -> Result<(), Error> {
+        let level = self.parts.raft.state().read(State::usable_level);
+        self.order(command.expecting(expected, level)).await
+    }
+
+    /// Proposes a command that repeats nothing that the handler has read, and waits until this node has applied it.
     pub(super) async fn order(&self, command: Command) -> Result<(), Error> {
         match self.administer(Effect::Change(command.into())).await? {
             Reply::Done => Ok(()),
@@ -141,11 +165,12 @@ impl Control {
             .raft
             .propose(Command::Administer { call, effect });
         let reply = on_behalf_of(authority, proposal).await?;
-        // These can be refused before they reach the log.
+        // These can be refused without a record.
         if !matches!(
             reply,
             Reply::Rejected(
                 Rejection::Level { .. }
+                    | Rejection::Outdated
                     | Rejection::KeyRevoked(_)
                     | Rejection::KeyExpired(_)
                     | Rejection::OutOfScope(_)

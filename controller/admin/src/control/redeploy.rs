@@ -6,7 +6,8 @@ use axum::extract::{Path, State as Extract};
 use izar_admin_types::{Change, Deployed};
 use izar_common::id::DeploymentId;
 use izar_inference::sampling;
-use izar_state::command::{Command, Effect, Rejection, Reply};
+use izar_state::command::Command;
+use izar_state::expected::Expected;
 use izar_state::{Config, Deployment, REPLICA_LIMIT};
 use izar_text::Defaults;
 use schemars::JsonSchema;
@@ -14,12 +15,9 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::error::Error;
-use super::orders::{JsonBody, in_range, read};
+use super::orders::{JsonBody, in_range, read, repeating};
 use super::{Control, Shared, options};
 use crate::describe;
-
-/// How often a change is attempted if others change the same deployment at the same time.
-const ATTEMPTS: usize = 5;
 
 /// Fields that are groups of settings. Any other structured field is a single setting.
 const GROUPS: [&str; 2] = ["engine", "constraints"];
@@ -51,8 +49,7 @@ impl Control {
         &self,
         wanted: impl Fn(&Config) -> Result<(Deployment, Vec<String>), Error>,
     ) -> Result<Json<Deployed>, Error> {
-        let mut attempt = 1;
-        let (was, deployment, notes) = loop {
+        let (was, deployment, notes) = repeating(|| async {
             let config = self.current().await?;
             let (deployment, notes) = wanted(&config)?;
             let was = config.any_deployment(&deployment.id).cloned();
@@ -63,14 +60,16 @@ impl Control {
                 },
                 None => Command::Deploy(deployment.clone()),
             };
-            match self.administer(Effect::Change(command.into())).await? {
-                Reply::Done => break (was, deployment, notes),
-                Reply::Rejected(Rejection::ChangedMeanwhile(_)) if attempt < ATTEMPTS => {
-                    attempt += 1
-                }
-                Reply::Rejected(rejection) => return Err(rejection.into()),
-            }
-        };
+            // The options bound the number of replicas.
+            let id = &deployment.id;
+            let expected = vec![
+                Expected::Deployment(id.clone(), was.clone().map(Box::new)),
+                Expected::Options(id.clone(), config.options_of(id)),
+            ];
+            self.order_if(expected, command).await?;
+            Ok((was, deployment, notes))
+        })
+        .await?;
         log::info!(deployment:% = deployment.id, revision:% = deployment.revision, replicas = deployment.replicas; "deployment changed");
         let config = self.parts.raft.config().borrow().clone();
         let view = describe::deployment(&deployment, &config, &self.parts.agents.fleet());

@@ -5,6 +5,7 @@ use axum::extract::{Path, State as Extract};
 use izar_state::access::removals::Removal;
 use izar_state::access::tenants::DEFAULT;
 use izar_state::command::Command;
+use izar_state::expected::Expected;
 use izar_state::{Config, Project, State};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -96,7 +97,8 @@ async fn remove(
     if let Some(reason) = is_default.or(obstacle) {
         return Err(Error::Conflict(format!("cannot remove {name}: {reason}")));
     }
-    control.order(Command::Remove(removal)).await?;
+    let expected = vec![Expected::Empty(removal.clone())];
+    control.order_if(expected, Command::Remove(removal)).await?;
     Ok(Json(Removed {
         removed: name.to_owned(),
     }))

@@ -13,6 +13,7 @@ use izar_common::wire::{Tagged, level};
 use izar_state::access::policy::{Operation, Policy};
 use izar_state::access::safeguards::Safeguards;
 use izar_state::command::{Command, Effect};
+use izar_state::expected::Expected;
 use izar_state::{KeyStatus, State};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -107,7 +108,10 @@ impl Control {
             async { while !raft.state().read(is_ready) && applied.changed().await.is_ok() {} };
         if tokio::time::timeout(LEVEL_WAIT, ready).await.is_ok() && raft.state().read(State::is_new)
         {
-            raft.propose(command(true)).await?;
+            // An administrator may be turning it off at this moment.
+            let level = raft.state().read(State::usable_level);
+            let command = command(true).expecting(vec![Expected::NoSafeguards], level);
+            raft.propose(command).await?;
         }
         Ok(())
     }

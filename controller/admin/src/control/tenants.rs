@@ -10,20 +10,21 @@ use izar_state::access::caching::Caching;
 use izar_state::access::policy::Policy;
 use izar_state::access::tenants::{DEADLINE_LIMIT_MS, DEFAULT, Named, WEIGHT_LIMIT};
 use izar_state::command::Command;
+use izar_state::expected::Expected;
 use izar_state::sites::Replication;
 use izar_state::{Config, Project, Tenant, calendar};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::Shared;
 use super::error::Error;
-use super::orders::{JsonBody, in_range, read};
+use super::orders::{JsonBody, in_range, read, repeating};
 use super::policy::{self, Changes};
+use super::{Control, Shared};
 
 /// The longest time that conversations can be kept: ten years.
 const CONTEXT_HOURS: u32 = 87_600;
 
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "admin.control.tenants.PutTenant")]
 pub struct PutTenant {
@@ -67,12 +68,15 @@ pub async fn put_tenant(
     let id = TenantId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
     let order = read(body).await?;
     control.check_replicated(order.replicated)?;
-    let config = control.current().await?;
-    let mut tenant = config
-        .tenants
-        .get(&id)
-        .cloned()
-        .unwrap_or_else(|| Tenant::new(id));
+    let tenant = repeating(|| change_tenant(&control, id.clone(), order.clone())).await?;
+    log::info!(tenant:% = tenant.id, weight = tenant.weight; "tenant changed");
+    Ok(Json(control.tenant_view(&tenant)))
+}
+
+async fn change_tenant(control: &Control, id: TenantId, order: PutTenant) -> Result<Tenant, Error> {
+    let was = control.current().await?.tenants.get(&id).cloned();
+    let expected = vec![Expected::Tenant(id.clone(), was.clone().map(Box::new))];
+    let mut tenant = was.unwrap_or_else(|| Tenant::new(id));
     if let Some(weight) = order.weight {
         tenant.weight = in_range("weight", weight, 1, WEIGHT_LIMIT)?;
     }
@@ -104,12 +108,13 @@ pub async fn put_tenant(
     tenant.replicated = order.replicated.unwrap_or(tenant.replicated);
     let named = Named::Tenant(tenant.id.clone());
     let renaming = control.renaming(named, order.display_name.as_deref())?;
-    control.order(Command::PutTenant(tenant.clone())).await?;
+    control
+        .order_if(expected, Command::PutTenant(tenant.clone()))
+        .await?;
     if let Some(command) = renaming {
         control.order(command).await?;
     }
-    log::info!(tenant:% = tenant.id, weight = tenant.weight; "tenant changed");
-    Ok(Json(control.tenant_view(&tenant)))
+    Ok(tenant)
 }
 
 pub async fn put_project(
@@ -120,16 +125,29 @@ pub async fn put_project(
     let id = ProjectId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
     let order = read(body).await?;
     control.check_replicated(order.replicated)?;
+    let project = repeating(|| change_project(&control, id.clone(), &order)).await?;
+    log::info!(project:% = project.id; "project changed");
+    Ok(Json(control.project_view(&project)))
+}
+
+async fn change_project(
+    control: &Control,
+    id: ProjectId,
+    order: &PutProject,
+) -> Result<Project, Error> {
     let config = control.current().await?;
-    let project = changed_project(id, &order, &config)?;
+    let was = config.projects.get(&id).cloned().map(Box::new);
+    let expected = vec![Expected::Project(id.clone(), was)];
+    let project = changed_project(id, order, &config)?;
     let named = Named::Project(project.id.clone(), project.tenant.clone());
     let renaming = control.renaming(named, order.display_name.as_deref())?;
-    control.order(Command::PutProject(project.clone())).await?;
+    control
+        .order_if(expected, Command::PutProject(project.clone()))
+        .await?;
     if let Some(command) = renaming {
         control.order(command).await?;
     }
-    log::info!(project:% = project.id; "project changed");
-    Ok(Json(control.project_view(&project)))
+    Ok(project)
 }
 
 fn check_storage(storage: String) -> Result<Option<String>, Error> {

@@ -13,7 +13,7 @@ use izar_gateway::request::Taken;
 use izar_gateway::{Gateway, body};
 use izar_inference::budget::Budget;
 use izar_inference::error::Error;
-use izar_inference::items::Items;
+use izar_inference::items::{Items, repeating};
 use izar_services::file_tags::FileTags;
 use izar_services::knowledge::{self, Base, Knowledge, Move, Store, readings};
 use izar_state::access::policy::Operation;
@@ -123,10 +123,15 @@ async fn show(handles: Arc<Handles>, taken: Taken) -> Answered {
 }
 
 async fn change(handles: Arc<Handles>, taken: Taken) -> Answered {
+    let store = repeating(|| try_change(&handles, &taken)).await?;
+    answer(&object(&handles, &store).await?)
+}
+
+async fn try_change(handles: &Handles, taken: &Taken) -> Result<Item, Error> {
     let (knowledge, caller) = (&handles.knowledge, &taken.caller);
     let change: Change = body::parse(&taken.body)?;
     refuse_expiry(change.expires_after)?;
-    let mut base = base(&handles, &taken).await?;
+    let mut base = base(handles, taken).await?;
     if let Some(name) = text("name", change.name)? {
         base.label.name = name;
     }
@@ -146,7 +151,7 @@ async fn change(handles: Arc<Handles>, taken: Taken) -> Answered {
         Box::pin(base.move_to(knowledge, caller, &taken.ctx, to)).await?;
     }
     base.save(knowledge, caller).await?;
-    answer(&object(&handles, &base.item).await?)
+    Ok(base.item)
 }
 
 async fn delete(handles: Arc<Handles>, taken: Taken) -> Answered {

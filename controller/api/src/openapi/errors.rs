@@ -93,6 +93,7 @@ fn run() -> Vec<Error> {
             is_lasting: false,
         },
         Error::ContextBusy,
+        Error::ChangedMeanwhile,
         Error::MissingText,
         Error::Indexing,
         Error::StorageFull { mib: 1024 },

@@ -11,10 +11,11 @@ use izar_common::id::{Hash, ItemId, ProjectId, TurnId};
 use izar_documents::embedded::Embedded;
 use izar_inference::auth::Caller;
 use izar_inference::error::Error;
-use izar_inference::items::following;
+use izar_inference::items::{following, repeating};
 use izar_inference::models::Served;
 use izar_inference::request_context::RequestContext;
 use izar_state::State;
+use izar_state::expected::Expected;
 use izar_state::items::stores::Searchable;
 use izar_state::items::{Class, Item, Kind};
 
@@ -100,11 +101,17 @@ impl Base {
         caller: &Caller,
         ctx: &RequestContext,
     ) -> Result<Served, Error> {
-        let served = knowledge.models.find(caller, self.label.model.as_str())?;
-        if served.revision != self.label.revision && self.is_empty(knowledge) {
-            self.take(served, true);
-            self.save(knowledge, caller).await?;
-        }
+        let item = self.item.clone();
+        *self = repeating(|| async {
+            let mut base = Self::load(knowledge, item.clone()).await?;
+            let served = knowledge.models.find(caller, base.label.model.as_str())?;
+            if served.revision != base.label.revision && base.is_empty(knowledge) {
+                base.take(served, true);
+                base.save(knowledge, caller).await?;
+            }
+            Ok(base)
+        })
+        .await?;
         self.embedder(knowledge, caller, ctx).await
     }
 
@@ -157,7 +164,7 @@ impl Base {
         Ok(())
     }
 
-    /// Stores its label and its space.
+    /// Stores its label and its space, unless another request has changed them since they were loaded.
     pub async fn save(&mut self, knowledge: &Knowledge, caller: &Caller) -> Result<(), Error> {
         let (items, kind) = (&knowledge.items, Kind::Settings { space: self.space });
         items.check_level("model", kind.level())?;
@@ -165,7 +172,8 @@ impl Base {
             &self.settings,
             items.describe(caller, kind, self.item.lineage()),
         );
-        self.settings = items.put(item, &self.label, &[]).await?;
+        let expected = vec![Expected::StoreSettings(self.item.name(), self.settings.id)];
+        self.settings = items.put_if(expected, item, &self.label).await?;
         Ok(())
     }
 

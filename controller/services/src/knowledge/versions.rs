@@ -4,7 +4,8 @@
 use izar_common::id::ItemId;
 use izar_inference::auth::Caller;
 use izar_inference::error::Error;
-use izar_inference::items::following;
+use izar_inference::items::{following, repeating};
+use izar_state::expected::Expected;
 use izar_state::items::{Item, Kind};
 use serde_json::{Map, Value};
 
@@ -15,24 +16,50 @@ pub async fn label(knowledge: &Knowledge, original: &Item) -> Result<Document, E
     Document::of(knowledge, original, newest(knowledge, original).as_ref()).await
 }
 
-/// Replaces all attributes of an original. Nothing is read or embedded again.
+/// The current attributes of an original, and what a change that is computed from them expects.
+pub async fn read_attributes(
+    knowledge: &Knowledge,
+    original: &Item,
+) -> Result<(Map<String, Value>, Expected), Error> {
+    let newest = newest(knowledge, original);
+    let label = Document::of(knowledge, original, newest.as_ref()).await?;
+    let expected = Expected::Attributes(original.name(), newest.map(|item| item.id));
+    Ok((label.attributes, expected))
+}
+
+/// Replaces all attributes of an original; with `was`, only if it still has those. Nothing is read or embedded again.
 pub async fn set_attributes(
     knowledge: &Knowledge,
     caller: &Caller,
     original: &Item,
+    was: Option<&Map<String, Value>>,
     attributes: &Map<String, Value>,
 ) -> Result<(), Error> {
     let items = &knowledge.items;
     items.check_level("attributes", Kind::Attributes.level())?;
-    if label(knowledge, original).await?.attributes == *attributes {
-        return Ok(());
+    let attempt = || async {
+        let (current, expected) = read_attributes(knowledge, original).await?;
+        if current == *attributes {
+            return Ok(());
+        }
+        if was.is_some_and(|was| *was != current) {
+            return Err(Error::ChangedMeanwhile);
+        }
+        let item = items.describe(caller, Kind::Attributes, original.lineage());
+        let item = following(
+            newest(knowledge, original).as_ref().unwrap_or(original),
+            item,
+        );
+        items
+            .put_if(vec![expected], item, attributes)
+            .await
+            .map(drop)
+    };
+    match was {
+        // Only the client can compute its change again.
+        Some(_) => attempt().await,
+        None => repeating(attempt).await,
     }
-    let item = items.describe(caller, Kind::Attributes, original.lineage());
-    let item = following(
-        newest(knowledge, original).as_ref().unwrap_or(original),
-        item,
-    );
-    items.put(item, attributes, &[]).await.map(drop)
 }
 
 /// Retires `old` as soon as `new` can be searched. Both are originals in one store.

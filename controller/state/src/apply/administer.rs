@@ -62,6 +62,10 @@ impl State {
             Effect::Change(command) => {
                 let before = self.subject(command);
                 result = self.run(step, proposer, command);
+                // The handler starts again, and one call is one act.
+                if result == Err(Rejection::Outdated) {
+                    return result;
+                }
                 (
                     before,
                     self.subject(command),
@@ -87,6 +91,7 @@ impl State {
     fn subject(&self, command: &Command) -> Value {
         let config = &self.config;
         match command {
+            Command::IfUnchanged { command, .. } => self.subject(command),
             Command::CreateKey(key) => config.describe_key(&key.id),
             Command::RevokeKey(key)
             | Command::DeleteKey(key)

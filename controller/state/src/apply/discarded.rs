@@ -82,6 +82,7 @@ impl State {
 fn unwrapped(command: &Command) -> &Command {
     match command {
         Command::Authorized { command, .. }
+        | Command::IfUnchanged { command, .. }
         | Command::Administer {
             effect: Effect::Change(command),
             ..

@@ -136,6 +136,8 @@ pub enum Rejection {
     OutOfScope(KeyId),
     #[error("route {route}: {reason}")]
     Route { route: DeploymentId, reason: String },
+    #[error("another request changed the same thing at the same time; check it and try again")]
+    Outdated,
 }
 
 /// Why a `sites::Order` or a request was refused.

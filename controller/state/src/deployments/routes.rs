@@ -122,6 +122,12 @@ impl State {
 }
 
 impl Config {
+    /// A route, or what the alias of that name means.
+    pub fn route_or_alias(&self, name: &DeploymentId) -> Option<Route> {
+        let route = self.routes.get(name).map(|route| route.0.clone());
+        route.or_else(|| self.aliases.get(name).cloned().map(Route::to))
+    }
+
     pub(crate) fn store_route(
         &mut self,
         step: &mut Step,

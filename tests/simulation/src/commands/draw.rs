@@ -23,6 +23,7 @@ use izar_state::deployments::rollouts::{Failure, Rollout};
 use izar_state::deployments::routes::Route;
 use izar_state::deployments::scaling::ScalingChange;
 use izar_state::erasures::Erasure;
+use izar_state::expected::Expected;
 use izar_state::fixture::{self, name};
 use izar_state::items::objects::{self, Queue, SpaceId};
 use izar_state::items::{self, Class, Item, Kind, Part};
@@ -170,6 +171,15 @@ impl Draw {
             weight: random_range(1..100),
             ..Tenant::new(either("tenant"))
         }))
+    }
+
+    pub fn change_tenant(&self) -> Drawn {
+        let id = either("tenant");
+        let was = self.config.tenants.get(&id).cloned().map(Box::new);
+        one(Command::IfUnchanged {
+            expected: vec![Expected::Tenant(id, was)],
+            command: self.put_tenant()?.pop()?.into(),
+        })
     }
 
     pub fn put_project(&self) -> Drawn {

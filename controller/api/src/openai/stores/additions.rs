@@ -3,8 +3,9 @@
 use izar_common::id::ItemId;
 use izar_gateway::request::Taken;
 use izar_inference::error::Error;
-use izar_inference::items::{File, following};
+use izar_inference::items::{File, following, repeating};
 use izar_services::knowledge::{self, Document, Store, documents_of, readings, versions};
+use izar_state::expected::Expected;
 use izar_state::items::stores::Status;
 use izar_state::items::{Item, Kind};
 use serde::Deserialize;
@@ -194,45 +195,61 @@ pub async fn add(
     store: &Item,
     checked: Vec<Checked>,
 ) -> Result<Vec<Item>, Error> {
-    let (knowledge, caller) = (&handles.knowledge, &taken.caller);
     for one in &checked {
         check_in_store(handles, store, one).await?;
     }
 
-    let edition = readings::edition_in(knowledge, store).await?;
+    let edition = readings::edition_in(&handles.knowledge, store).await?;
     let mut added = Vec::new();
     for mut one in checked {
-        let old = one
-            .replaces
-            .map(|file| documents_of(knowledge, store, file));
-        let old = old.unwrap_or_default();
-        let document = match existing(handles, store, one.file) {
-            Some(document) => document,
-            None => {
-                for failed in documents_of(knowledge, store, one.file) {
-                    handles.items.remove(caller, failed.id).await?;
-                }
-                let owners = vec![store.id, one.file];
-                let mut item = handles.items.describe(caller, Kind::Document, owners);
-                if let Some(old) = old.last() {
-                    item = following(old, item);
-                    if !one.has_attributes {
-                        one.label.attributes = versions::label(knowledge, old).await?.attributes;
-                    }
-                }
-                let label = Document {
-                    edition,
-                    ..one.label
-                };
-                handles.items.put(item, &label, &[]).await?
-            }
-        };
-        for old in &old {
-            versions::replace(knowledge, caller, old, &document).await?;
-        }
-        added.push(document);
+        one.label.edition = edition;
+        added.push(repeating(|| try_add(handles, taken, store, &one)).await?);
     }
     Ok(added)
+}
+
+async fn try_add(
+    handles: &Handles,
+    taken: &Taken,
+    store: &Item,
+    one: &Checked,
+) -> Result<Item, Error> {
+    let (knowledge, caller) = (&handles.knowledge, &taken.caller);
+    let old = one
+        .replaces
+        .map(|file| documents_of(knowledge, store, file));
+    let old = old.unwrap_or_default();
+    // Read first, so that it has no document that another request adds from now on.
+    let earlier = documents_of(knowledge, store, one.file);
+    let document = match existing(handles, store, one.file) {
+        Some(document) => {
+            // Another request may have added it since the first check.
+            check_in_store(handles, store, one).await?;
+            document
+        }
+        None => {
+            for failed in earlier {
+                handles.items.remove(caller, failed.id).await?;
+            }
+            let owners = vec![store.id, one.file];
+            let mut item = handles.items.describe(caller, Kind::Document, owners);
+            let mut label = one.label.clone();
+            let mut expected = vec![Expected::NoDocument(store.name(), one.file)];
+            if let Some(old) = old.last() {
+                item = following(old, item);
+                if !one.has_attributes {
+                    let (attributes, unchanged) = versions::read_attributes(knowledge, old).await?;
+                    label.attributes = attributes;
+                    expected.push(unchanged);
+                }
+            }
+            handles.items.put_if(expected, item, &label).await?
+        }
+    };
+    for old in &old {
+        versions::replace(knowledge, caller, old, &document).await?;
+    }
+    Ok(document)
 }
 
 /// Refuses what contradicts the documents that the store has.

@@ -43,6 +43,8 @@ struct Change {
     /// `null` removes all, but the field is required.
     #[serde(deserialize_with = "Option::deserialize")]
     attributes: Option<Attributes>,
+    /// Refuses the change unless the document has these. OpenAI does not have this.
+    expected_attributes: Option<Attributes>,
 }
 
 pub fn routes(routes: Routes<Handles>) -> Routes<Handles> {
@@ -111,10 +113,14 @@ async fn show(handles: Arc<Handles>, taken: Taken) -> Answered {
 async fn change(handles: Arc<Handles>, taken: Taken) -> Answered {
     let base = base(&handles, &taken).await?;
     let documents = named_documents(&handles, &taken)?;
-    let Change { attributes } = body::parse(&taken.body)?;
-    let Attributes(attributes) = attributes.unwrap_or_default();
+    let change: Change = body::parse(&taken.body)?;
+    let Attributes(attributes) = change.attributes.unwrap_or_default();
+    // If both sites have added the file, the client has only seen the first document.
+    let mut was = change.expected_attributes.as_ref().map(|was| &was.0);
     for document in &documents {
-        versions::set_attributes(&handles.knowledge, &taken.caller, document, &attributes).await?;
+        let knowledge = &handles.knowledge;
+        versions::set_attributes(knowledge, &taken.caller, document, was.take(), &attributes)
+            .await?;
     }
     answer(&object(&handles, &base, &documents[0]).await?)
 }

@@ -101,6 +101,7 @@ pub fn text(rejection: &Rejection) -> String {
         Rejection::MembersChanged => "the controllers have changed meanwhile".into(),
         Rejection::KeyExpired(id) => format!("key {id} or its project has expired"),
         Rejection::Route { route, reason } => format!("route {route}: {reason}"),
+        Rejection::Outdated => "it has changed meanwhile".into(),
         Rejection::OutOfScope(id) => {
             format!("the scopes of key {id} or its project do not allow this")
         }
@@ -286,6 +287,7 @@ mod tests {
                 route: id("x"),
                 reason: "it has no target".into(),
             },
+            Rejection::Outdated,
         ]
     }
 
