@@ -110,6 +110,24 @@ class Together(Sites):
         self.assertEqual(worker()["restarts"], 0)
         self.change("models undeploy late")
 
+    def test_a_partition_undoes_no_change_to_a_deployment_and_a_conflict_raises_an_alert(self):
+        self.izar("models deploy echo --name prod --replicas 0")
+        self.change("models deploy echo --name spare")
+        with self.fault(cut=True):
+            self.izar("models deploy prod --max-batch 7", A)
+            self.izar("models scale prod 1", B)
+            self.izar("routes set desk spare", A)
+            self.izar("models undeploy spare", B)
+        for at in (A, B):
+            prod = next(one for one in self.izar("models list", at)["deployments"] if one["name"] == "prod")
+            self.assertEqual((prod["max_batch"], prod["wanted"]), (7, 1))
+            until(lambda at=at: self.chat(at, model="desk").is_success)
+            until(lambda at=at: "deployment/spare" in str(self.izar("alerts list", at)))
+            self.assertNotIn("deployment/prod", str(self.izar("alerts list", at)))
+        self.izar("models undeploy prod")
+        self.change("routes remove desk")
+        self.assertEqual(self.chat(B, model="spare").status_code, 404)
+
     def test_word_lists_apply_at_both_sites_and_the_last_one_wins(self):
         def set_list(term, at):
             (self.folder / "list.txt").write_text(f"[secret] block\n{term}\n")

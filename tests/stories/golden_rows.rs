@@ -29,7 +29,7 @@ use crate::golden_bytes::members::set_members;
 use crate::golden_bytes::samples::name;
 
 /// The kinds of rows, by the first byte of their keys.
-const KINDS: [&str; 57] = [
+const KINDS: [&str; 58] = [
     "head",
     "tenant",
     "project",
@@ -87,6 +87,7 @@ const KINDS: [&str; 57] = [
     "usage-gaps",
     "last-use",
     "rollout",
+    "conflicts",
 ];
 
 fn file(row: &Row) -> PathBuf {
@@ -320,6 +321,8 @@ fn every_row_of_the_state_matches_its_golden_bytes() {
     rows.extend(of_scaling.filter(|row| KINDS[usize::from(row.key[0])] == "scaled"));
     let of_rollouts = crate::golden_bytes::rollouts::rows().into_iter();
     rows.extend(of_rollouts.filter(|row| KINDS[usize::from(row.key[0])] == "rollout"));
+    let of_conflicts = crate::golden_bytes::concurrent::rows().into_iter();
+    rows.extend(of_conflicts.filter(|row| KINDS[usize::from(row.key[0])] == "conflicts"));
     let of_bills = crate::golden_bytes::bills::rows().into_iter();
     rows.extend(of_bills.filter(|row| {
         ["sheet", "usage-gaps", "last-use"].contains(&KINDS[usize::from(row.key[0])])

@@ -175,6 +175,9 @@ impl Alerts {
         let config = raft.config().borrow().clone();
         let has_leader = raft.leadership().borrow().leader.is_some();
         let partner = self.parts.sites.numbers();
+        let conflicts: Vec<_> = raft
+            .state()
+            .read(|state| state.recent_conflicts().cloned().collect());
         let quotas = raft
             .state()
             .read(|state| reports::quotas(state, &Calendar::default(), now_ms));
@@ -189,6 +192,7 @@ impl Alerts {
             traffic: recent.as_ref().map(|recent| &recent.traffic),
             config: &config,
             partner: partner.as_ref(),
+            conflicts: &conflicts,
             last_backup_ms,
             quotas: &quotas,
             known: &known,

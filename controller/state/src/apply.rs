@@ -171,7 +171,14 @@ impl State {
             // Deployments
             Command::RegisterModel(manifest) => self.register_model(step, manifest),
             Command::RemoveModel(revision) => self.remove_model(step, *revision),
-            Command::Deploy(deployment) => self.deploy(step, deployment),
+            Command::Deploy(deployment) => {
+                let is_new = !self.config.deployments.contains_key(&deployment.id);
+                self.deploy(step, deployment)?;
+                if is_new {
+                    self.reset_removed_options(step, &deployment.id);
+                }
+                Ok(())
+            }
             Command::Redeploy { was, deployment } => self.redeploy(step, was, deployment),
             Command::Undeploy(id) => self.undeploy(step, id),
             Command::SetAlias { alias, deployment } => {

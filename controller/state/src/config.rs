@@ -87,6 +87,9 @@ impl State {
             .chain(aliases.map(|(alias, to)| format!("alias {alias}: deployment {to} is missing")))
             .chain(hidden.map(|alias| format!("alias {alias}: a deployment has the same name")))
             .chain(self.dangling_routes())
+            .chain(self.kept_deployments().map(|id| {
+                format!("deployment {id}: it was removed, but stays while a route or an alias leads to it")
+            }))
     }
 
     fn dangling_routes(&self) -> Vec<String> {

@@ -17,8 +17,8 @@ pub mod scaling;
 use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::id::{DeploymentId, Hash, SiteId};
-use izar_common::wire::Wire;
 use izar_common::wire::agent::EngineOptions;
+use izar_common::wire::{Wire, level};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -225,8 +225,11 @@ impl State {
             .remove(id)
             .ok_or_else(|| Rejection::UnknownDeployment(id.clone()))?;
         step.delete(&deployment);
-        self.forget_options(step, id);
         self.config.set_rollout(step, id, None);
+        // Later levels drop them with the decision, which keeps them in case the other site needs the deployment.
+        if self.usable_level() < level::FOURTH {
+            self.forget_options(step, id);
+        }
         let deployment = deployment.id;
         self.audit(step, Event::Undeployed { deployment });
         Ok(())

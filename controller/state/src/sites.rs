@@ -5,6 +5,7 @@
 //! `decisions` has the rules for what operators change, `turns` copies the
 //! audit trail, and `digest` finds rows that differ despite all this.
 
+pub mod conflicts;
 mod dates;
 pub mod decisions;
 pub mod digest;
@@ -19,7 +20,7 @@ mod wipes;
 use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::id::{SiteId, TurnId};
-use izar_common::wire::level;
+use izar_common::wire::{Tagged, level};
 use izar_tables::sums;
 use serde::{Deserialize, Serialize};
 
@@ -75,6 +76,7 @@ pub enum Order {
 pub(crate) struct Sites {
     /// Also kept without a partner, so that a backup from that time cannot undo later changes.
     decisions: BTreeMap<names::Subject, decisions::Decision>,
+    conflicts: Vec<Tagged<conflicts::RecentConflict>>,
 }
 
 impl Order {

@@ -35,7 +35,7 @@ use crate::turns::{Remembered, remote};
 use crate::{State, partner, sites};
 
 /// All kinds of rows, in the order in which they are stored and loaded. The order must not change.
-static KINDS: [Kind; 57] = [
+static KINDS: [Kind; 58] = [
     Kind::of::<Head>(),
     Kind::of::<Tenant>(),
     Kind::of::<Project>(),
@@ -93,6 +93,7 @@ static KINDS: [Kind; 57] = [
     Kind::of::<crate::turns::usage::gaps::Stored>(),
     Kind::of::<crate::turns::last_use::Stored>(),
     Kind::of::<crate::deployments::rollouts::Stored>(),
+    Kind::of::<sites::conflicts::Stored>(),
 ];
 
 /// What the value of a row says about it.

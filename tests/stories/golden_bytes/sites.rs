@@ -34,6 +34,8 @@ pub(super) fn messages(frames: &mut Frames) {
         "merge-usage",
         &Request::Merge(super::bills::shipment()),
     );
+    let fields = Request::Merge(super::concurrent::shipment());
+    frames.check("partner-request", "merge-deployment-fields", &fields);
     let shipment = shipment(rows.collect(), vec![1, 2]);
     let need = Need {
         received: rights(),

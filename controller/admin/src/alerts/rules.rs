@@ -16,6 +16,7 @@ use izar_scheduler::planner;
 use izar_state::Config;
 use izar_state::cluster::alerts::{Alerts, Name};
 use izar_state::reports::QuotaMeter;
+use izar_state::sites::conflicts::RecentConflict;
 
 use crate::monitor::Snapshot;
 use crate::monitor::history::Traffic;
@@ -30,6 +31,8 @@ pub const NO_LEADER: &str = "IzarNoLeader";
 const LOW_DISK_BYTES: u64 = 2 << 30;
 /// On a quiet site, one or two errors are a high rate, but no reason to wake anybody.
 const FEWEST_ERRORS: u64 = 5;
+/// How long a conflict between the sites is reported.
+const CONFLICT_MS: u64 = 3_600_000;
 /// The longest detail that is stored.
 const DETAIL_CHARACTERS: usize = 300;
 
@@ -59,6 +62,7 @@ pub struct Facts<'a> {
     pub traffic: Option<&'a Traffic>,
     pub config: &'a Config,
     pub partner: Option<&'a Report>,
+    pub conflicts: &'a [RecentConflict],
     pub last_backup_ms: Option<u64>,
     pub quotas: &'a [QuotaMeter],
     /// The alerts that have fired so far.
@@ -388,6 +392,17 @@ fn nearly_full(machine: &Machine, _: &Facts<'_>, limit: f64) -> Option<String> {
 fn of_partner(facts: &Facts<'_>, found: &mut Findings, holds: impl Fn(&Report) -> bool) {
     if let Some(partner) = facts.partner.filter(|partner| holds(partner)) {
         found.add(&partner.site, "");
+    }
+}
+
+fn recent_conflicts(facts: &Facts<'_>, _: f64, found: &mut Findings) {
+    for conflict in facts.conflicts {
+        if facts.now_ms.abs_diff(conflict.at_ms) < CONFLICT_MS {
+            // The strings in its JSON are its kind and its names, as in `deployment/prod`.
+            let json = serde_json::json!(conflict.subject).to_string();
+            let names: Vec<_> = json.split('"').skip(1).step_by(2).collect();
+            found.add(names.join("/"), &conflict.field);
+        }
     }
 }
 

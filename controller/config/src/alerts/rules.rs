@@ -68,6 +68,7 @@ pub const DEFAULTS: &[(&str, u64, Threshold)] = &[
     ("IzarPartnerMissesWithdrawals", 60, Threshold::Seconds(10.0)),
     ("IzarPartnerAwaited", 300, Threshold::None),
     ("IzarPartnerClockDiffers", 300, Threshold::Seconds(0.5)),
+    ("IzarPartnerConflict", 0, Threshold::None),
     ("IzarTaskFails", 0, Threshold::None),
     ("IzarAgentTaskFails", 0, Threshold::None),
     ("IzarDataDamaged", 0, Threshold::None),

@@ -181,6 +181,15 @@ impl Config {
         Ok(())
     }
 
+    /// The routes and aliases that lead to a deployment.
+    pub(crate) fn leading_to(&self, id: &DeploymentId) -> impl Iterator<Item = Subject> {
+        let routes = self
+            .routes_to(id)
+            .map(|(name, _)| Subject::Route(name.clone()));
+        let aliases = self.aliases.iter().filter(move |(_, to)| *to == id);
+        routes.chain(aliases.map(|(name, _)| Subject::Alias(name.clone())))
+    }
+
     fn routes_to(
         &self,
         id: &DeploymentId,
@@ -189,7 +198,7 @@ impl Config {
         routes.filter(move |(_, route)| route.deployments().any(|target| target == id))
     }
 
-    fn check_route(&self, name: &DeploymentId, route: &Route) -> Result<(), String> {
+    pub(crate) fn check_route(&self, name: &DeploymentId, route: &Route) -> Result<(), String> {
         route.check_form()?;
         if let Some(hosted) = &route.hosted
             && self.deployments.contains_key(hosted)

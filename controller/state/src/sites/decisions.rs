@@ -4,6 +4,7 @@
 //! or deleting a key and retiring a secret are final. Tombstones are never dropped: they are small and
 //! only operators create them, and so no backup is too old and no clock too wrong.
 
+mod deployments;
 mod display_names;
 mod fields;
 mod secrets;
@@ -16,6 +17,7 @@ use izar_common::id::{DeploymentId, Hash, HoldId, KeyId, ProjectId, SiteId};
 use izar_common::wire::{Tagged, Wire, level};
 use serde::{Deserialize, Serialize};
 
+use crate::State;
 use crate::access::controls::{Access, Guard};
 use crate::access::filters::Filter;
 use crate::access::keys::{Credential, Key};
@@ -27,11 +29,10 @@ pub use crate::base::names::{Carried, Conflict, Subject};
 use crate::base::names::{Name, Named, Removal};
 use crate::base::rows::{self, Replicated};
 use crate::deployments::models::Model;
-use crate::deployments::options::{DeploymentOptions, Options};
+use crate::deployments::options::Options;
 use crate::deployments::routes::Route;
 use crate::deployments::{Alias, Deployment};
 use crate::partner::bugs::Bug;
-use crate::{Event, State};
 use fields::{Stamps, Version};
 
 /// A setting and the versions of its fields.
@@ -68,6 +69,12 @@ enum Setting {
     Provider(ProjectId, String, Option<Tagged<Access>>),
     Route(DeploymentId, Option<Tagged<Route>>),
     DisplayName(Named, Option<String>),
+    /// From feature level 4 on, these two succeed `Deployment` and `Options` (`deployments`).
+    DeploymentFields {
+        deployment: Box<Deployment>,
+        is_removed: bool,
+    },
+    OptionFields(DeploymentId, Tagged<Options>),
 }
 
 /// The greater one wins.
@@ -84,6 +91,10 @@ impl Decision {
             Setting::Deployment(_, Some(deployment)) => deployment.engine.level(),
             Setting::Filter(_, Some(filter)) => filter.level(),
             Setting::Options(_, options) => options.level(),
+            Setting::DeploymentFields { deployment, .. } => {
+                deployment.engine.level().max(level::FOURTH)
+            }
+            Setting::OptionFields(_, options) => options.level().max(level::FOURTH),
             Setting::Safeguards(safeguards) => safeguards.level(),
             Setting::TextKey(..) if self.stamps != Stamps::default() => level::SECOND,
             _ => self.subject().level(),
@@ -104,10 +115,15 @@ impl Decision {
                 is_removed: true,
             },
             Setting::Deployment(id, _) => Setting::Deployment(id.clone(), None),
+            Setting::DeploymentFields { deployment, .. } => {
+                Setting::Deployment(deployment.id.clone(), None)
+            }
             Setting::Alias(id, _) => Setting::Alias(id.clone(), None),
             Setting::Filter(id, _) => Setting::Filter(id.clone(), None),
             Setting::Hold(id, _) => Setting::Hold(id.clone(), None),
-            Setting::Options(id, _) => Setting::Options(id.clone(), Tagged::default()),
+            Setting::Options(id, _) | Setting::OptionFields(id, _) => {
+                Setting::Options(id.clone(), Tagged::default())
+            }
             Setting::Safeguards(_) => Setting::Safeguards(Tagged::default()),
             Setting::Removal(removal, _) => Setting::Removal(removal.clone(), false),
             Setting::Carried(id, _) => Setting::Carried(id.clone(), Vec::new()),
@@ -130,11 +146,14 @@ impl Decision {
             Setting::Key(id, _) => Subject::Key(id.clone()),
             Setting::Model { model, .. } => Subject::Model(model.revision),
             Setting::Deployment(id, _) => Subject::Deployment(id.clone()),
+            Setting::DeploymentFields { deployment, .. } => {
+                Subject::Deployment(deployment.id.clone())
+            }
             Setting::Alias(id, _) => Subject::Alias(id.clone()),
             Setting::Filter(id, _) => Subject::Filter(id.clone()),
             Setting::Hold(id, _) => Subject::Hold(id.clone()),
             Setting::TextKey(id, _) => Subject::TextKey(*id),
-            Setting::Options(id, _) => Subject::Options(id.clone()),
+            Setting::Options(id, _) | Setting::OptionFields(id, _) => Subject::Options(id.clone()),
             Setting::Safeguards(_) => Subject::Safeguards,
             Setting::Removal(removal, _) => Subject::Removal(removal.clone()),
             Setting::Carried(id, _) => Subject::Carried(id.clone()),
@@ -150,6 +169,10 @@ impl Decision {
             self.setting,
             Setting::Key(_, None)
                 | Setting::Deployment(_, None)
+                | Setting::DeploymentFields {
+                    is_removed: true,
+                    ..
+                }
                 | Setting::Alias(_, None)
                 | Setting::Filter(_, None)
                 | Setting::Hold(_, None)
@@ -183,6 +206,7 @@ impl Decision {
 
     /// Takes a change that was made at this site.
     fn change(&mut self, new: &Setting, time: Hlc, site: &SiteId) {
+        let new = &self.setting.in_same_form(new);
         self.stamps.change(
             &mut self.setting,
             new,
@@ -217,6 +241,8 @@ impl Decision {
     /// Merges another decision about the same subject. Returns the values that lost against a change
     /// whose site had not seen them.
     pub fn merge(&mut self, other: &Self) -> Vec<Conflict> {
+        let mut other = other.clone();
+        self.align(&mut other);
         if Bug::KeyMergedWhole.is_planted()
             && matches!(other.setting, Setting::Key(..))
             && other.latest() > self.latest()
@@ -327,6 +353,9 @@ impl State {
 
         let old = self.sites.decisions.get(&subject);
         let mut decision = old.cloned().unwrap_or_else(|| Decision::before(&new));
+        if self.usable_level() >= level::FOURTH && decision.setting != new {
+            decision.split();
+        }
         decision.change(&new, time, &self.head.site);
         if old != Some(&decision) {
             step.send(Name::Decision(subject));
@@ -357,16 +386,7 @@ impl State {
         }
 
         for conflict in conflicts {
-            if let Some(partner) = &mut self.partner {
-                partner.conflicts += 1;
-            }
-            self.audit(
-                step,
-                Event::Conflict {
-                    subject: subject.clone(),
-                    conflict: conflict.into(),
-                },
-            );
+            self.record_conflict(step, subject.clone(), conflict);
         }
     }
 
@@ -434,6 +454,9 @@ impl State {
         step.save(&decision);
         let setting = decision.setting.clone();
         let old = self.sites.decisions.insert(decision.subject(), decision);
+        let both = || old.iter().map(|old| &old.setting).chain([&setting]);
+        let revisions: Vec<_> = both().flat_map(Setting::revisions).collect();
+        let targets: Vec<_> = both().flat_map(Setting::targets).collect();
 
         let config = &mut self.config;
         match setting {
@@ -468,29 +491,13 @@ impl State {
                 self.config.store_removal(step, removal, is_removed)
             }
             Setting::Deployment(id, deployment) => {
-                set(
-                    step,
-                    &mut config.deployments,
-                    id.clone(),
-                    deployment.clone(),
-                );
+                set(step, &mut config.deployments, id.clone(), deployment);
                 config.bound_scaled(step, &id);
-                if let Some(Setting::Deployment(_, Some(old))) = old.map(|old| old.setting) {
-                    old.revisions()
-                        .for_each(|revision| self.enact_model(step, revision));
-                }
-                if let Some(new) = deployment {
-                    new.revisions()
-                        .for_each(|revision| self.enact_model(step, revision));
-                }
             }
-            Setting::Options(deployment, options) => self.config.store_options(
-                step,
-                DeploymentOptions {
-                    deployment,
-                    options,
-                },
-            ),
+            Setting::DeploymentFields { deployment, .. } => {
+                self.enact_deployment(step, &deployment.id)
+            }
+            Setting::Options(id, _) | Setting::OptionFields(id, _) => self.enact_options(step, &id),
             Setting::Alias(alias, Some(deployment)) => {
                 config.aliases.insert(alias.clone(), deployment.clone());
                 step.save(&Alias { alias, deployment });
@@ -500,6 +507,14 @@ impl State {
                     step.delete(&Alias { alias, deployment });
                 }
             }
+        }
+
+        // What was removed stays for as long as something refers to it.
+        for id in targets {
+            self.enact_deployment(step, &id);
+        }
+        for revision in revisions {
+            self.enact_model(step, revision);
         }
     }
 

@@ -198,6 +198,7 @@ impl State {
 
     /// Merges all rows that it can, even if it fails.
     fn merge_rows(&mut self, step: &mut Step, rows: &[SharedRow]) -> Result<(), Refusal> {
+        let contradictions = self.contradictions_before(rows);
         let mut incomplete = Vec::new();
         let mut from_ms = None;
         for row in rows {
@@ -222,6 +223,9 @@ impl State {
                     }
                 }
             }
+        }
+        if let Some(known) = contradictions {
+            self.settle_contradictions(step, &known);
         }
         incomplete.sort_unstable();
         incomplete.dedup();

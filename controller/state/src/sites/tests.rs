@@ -5,6 +5,7 @@
 
 mod cases;
 mod dates;
+mod deployments;
 mod invariants;
 mod rivals;
 mod site;

@@ -127,6 +127,10 @@ impl State {
             let partner = self.partner_mut()?;
             if record.seq > partner.trail_received || Bug::RecordsCopiedTwice.is_planted() {
                 let first = std::mem::replace(&mut partner.trail_received, record.seq) + 1;
+                // Often, only the site that merges first sees both values.
+                if let Event::Conflict { subject, conflict } = &record.what {
+                    self.remember_conflict(step, subject, conflict, record.at.ms());
+                }
                 if (2..record.seq).contains(&first) {
                     // The missing records may have closed any turn.
                     self.abandon_partner_turns(step);

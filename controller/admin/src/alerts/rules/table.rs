@@ -386,6 +386,19 @@ static DEFINITIONS: &[Definition] = &[
         },
     },
     Definition {
+        name: "IzarPartnerConflict",
+        severity: Severity::Warning,
+        title: [
+            "The sites made conflicting changes",
+            "两个站点的修改相互冲突",
+        ],
+        advice: [
+            "Run izar sites audit to see both values. If the wrong one won, set it again.",
+            "执行 izar sites audit 查看两个值；若保留的值不对，请重新设置。",
+        ],
+        check: recent_conflicts,
+    },
+    Definition {
         name: "IzarTaskFails",
         severity: Severity::Warning,
         title: ["A controller's task has failed", "控制器的后台任务异常退出"],

@@ -19,6 +19,7 @@ struct World {
     traffic: Traffic,
     config: Config,
     partner: Report,
+    conflict: RecentConflict,
     last_backup_ms: Option<u64>,
     quota: QuotaMeter,
 }
@@ -65,6 +66,11 @@ impl World {
                 repairs: 0,
                 clock_ahead_ms: 0,
                 problems: Vec::new(),
+            },
+            conflict: RecentConflict {
+                subject: izar_state::sites::decisions::Subject::Deployment("m".parse().unwrap()),
+                field: "settings".into(),
+                at_ms: NOW_MS - CONFLICT_MS,
             },
             last_backup_ms: Some(NOW_MS),
             quota: QuotaMeter {
@@ -135,6 +141,7 @@ impl World {
             traffic: Some(&self.traffic),
             config: &self.config,
             partner: Some(&self.partner),
+            conflicts: &[self.conflict],
             last_backup_ms: self.last_backup_ms,
             quotas: &[self.quota],
             known: &Alerts::default(),
@@ -213,6 +220,7 @@ const FAULTS: &[(&str, Fault)] = &[
     ("PartnerClockDiffers west", |w| {
         w.partner.clock_ahead_ms = -501
     }),
+    ("PartnerConflict deployment/m", |w| w.conflict.at_ms += 1),
     ("TaskFails c1", |w| w.raise(Alarm::Task)),
     ("AgentTaskFails a1", |w| {
         w.agent.troubles.panics.push("why".into())

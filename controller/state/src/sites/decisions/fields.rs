@@ -13,10 +13,15 @@ use crate::access::keys::{Credential, Key};
 use crate::access::policy::Policy;
 use crate::access::tenants::{Project, Tenant};
 pub use crate::base::names::Conflict;
+use crate::deployments::Deployment;
+use crate::deployments::options::Options;
 use crate::partner::bugs::Bug;
 
 /// The hash of a bearer key, or a sealed key. It must not appear in the audit trail.
 const CREDENTIAL: &str = "credential";
+
+pub(super) const REMOVED: &str = "removed";
+pub(super) const DEPLOYMENT_FIELDS: [&str; 3] = ["settings", "replicas", REMOVED];
 
 /// Later than every version that its site had applied or merged. It is not a time of day.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -86,11 +91,23 @@ impl Stamps {
             .unwrap_or_default()
     }
 
+    /// Replaces the only field with several that have its version.
+    pub fn split(&mut self, fields: &[&str]) {
+        if let Some((_, stamp)) = self.0.pop_first() {
+            let copies = fields
+                .iter()
+                .map(|field| (field.to_string(), stamp.clone()));
+            self.0.extend(copies);
+        }
+    }
+
     /// Takes the fields of `new` that differ, and gives them a version.
     pub fn change(&mut self, setting: &mut Setting, new: &Setting, version: Version) {
+        let implied = implied_fields(setting, new);
         zip(setting, new, &mut |field, pair| {
             // A project's tenant has no default.
-            let is_chosen = field == "tenant" && !self.0.contains_key(field);
+            let is_chosen =
+                (field == "tenant" && !self.0.contains_key(field)) || implied.contains(&field);
             if pair.differs() || is_chosen || Bug::UnchangedFieldsStamped.is_planted() {
                 let seen = match self.0.get(field) {
                     Some(old) if old.version.site == version.site => old.seen,
@@ -146,6 +163,19 @@ impl Stamps {
     }
 }
 
+/// The fields that a change decides even if it leaves their values as they are.
+fn implied_fields(old: &Setting, new: &Setting) -> &'static [&'static str] {
+    match old {
+        Setting::DeploymentFields { is_removed, .. } if old != new => match is_removed {
+            // A new deployment takes nothing from the one that had its name.
+            true => &DEPLOYMENT_FIELDS,
+            // Whoever changes a deployment wants it, so a concurrent removal is a conflict.
+            false => &[REMOVED],
+        },
+        _ => &[],
+    }
+}
+
 /// Visits the fields before the semicolon. All others must follow it, so that a new field does not
 /// compile until it has a merge rule.
 macro_rules! fields {
@@ -183,8 +213,35 @@ fn zip(ours: &mut Setting, theirs: &Setting, visit: &mut Visit<'_>) {
             Setting::Model {
                 is_removed: theirs, ..
             },
-        ) => visit("removed", &mut (is_removed, theirs)),
-        // The settings of a deployment depend on each other, so they are one field.
+        ) => visit(REMOVED, &mut (is_removed, theirs)),
+        (
+            Setting::DeploymentFields {
+                deployment,
+                is_removed,
+            },
+            Setting::DeploymentFields {
+                deployment: theirs,
+                is_removed: is_removed_there,
+            },
+        ) => {
+            visit(
+                "replicas",
+                &mut (&mut deployment.replicas, &theirs.replicas),
+            );
+            // The other settings depend on each other, so they are one field.
+            let theirs = Deployment {
+                replicas: deployment.replicas,
+                ..Deployment::clone(theirs)
+            };
+            visit("settings", &mut (&mut **deployment, &theirs));
+            visit(REMOVED, &mut (is_removed, is_removed_there));
+        }
+        (Setting::OptionFields(_, ours), Setting::OptionFields(_, theirs)) => {
+            fields!(visit, ours.0, theirs.0, Options {
+                max_answer_tokens, exact_prompt, idle_after_s, truncate_inputs, max_replicas,
+                scale_up_after_s, scale_down_after_s;
+            });
+        }
         (Setting::Deployment(_, ours), Setting::Deployment(_, theirs)) => {
             visit("settings", &mut (ours, theirs))
         }
@@ -201,7 +258,7 @@ fn zip(ours: &mut Setting, theirs: &Setting, visit: &mut Visit<'_>) {
             visit("list", &mut Lists(ours, theirs))
         }
         (Setting::Removal(_, ours), Setting::Removal(_, theirs)) => {
-            visit("removed", &mut (ours, theirs))
+            visit(REMOVED, &mut (ours, theirs))
         }
         (Setting::TextKey(_, Some(ours)), Setting::TextKey(_, Some(theirs))) => {
             visit(CREDENTIAL, &mut (&mut ours.sealed, &theirs.sealed))
