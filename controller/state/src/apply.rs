@@ -8,8 +8,8 @@ mod freed_names;
 mod migrated;
 
 use crate::base::journal::{Applied, Reply, Step};
-use crate::base::names::Subject;
 use crate::base::rejection::Rejection;
+use crate::command::footprint::Footprint;
 use crate::command::{Batch, Command};
 use crate::turns::Origin;
 use crate::{State, erasures, items};
@@ -66,12 +66,13 @@ impl State {
     ) -> Result<(), Rejection> {
         let earlier_texts = step.applied.texts.len();
         let result = self.dispatch(step, proposer, command);
-        if command.has_text() {
+        let Footprint { subject, texts } = command.footprint();
+        if let Some(texts) = texts {
             self.head.last_text = step.index;
-            self.note_discarded(step, command, earlier_texts, result.as_ref().err());
+            self.note_discarded(step, texts, earlier_texts, result.as_ref().err());
         }
         result?;
-        if let Some(subject) = Subject::of(command) {
+        if let Some(subject) = subject {
             self.decide(step, subject);
         }
         Ok(())

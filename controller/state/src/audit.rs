@@ -154,7 +154,12 @@ impl Config {
             Order::Hold(LegalHold { name, .. }) | Order::Release(name) => {
                 json!(self.holds.get(name))
             }
-            _ => Value::Null,
+            Order::Checkpoint { .. }
+            | Order::Calls { .. }
+            | Order::Text(..)
+            | Order::AddTextKey(..)
+            | Order::Forwarded(..)
+            | Order::NoteModelKey { .. } => Value::Null,
         }
     }
 }

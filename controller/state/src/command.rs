@@ -3,6 +3,8 @@
 //! A command carries every time and every random value that it needs, so `State::apply` has the
 //! same result on every member. Commands travel in batches: one fsync serves many requests.
 
+pub(crate) mod footprint;
+
 use izar_common::clock::Hlc;
 use izar_common::health::gpu::{Action, Hold, RepairOutcome};
 use izar_common::id::{DeploymentId, GpuId, Hash, KeyId, NodeId, ProjectId, TenantId, TurnId};
@@ -23,7 +25,7 @@ use crate::access::tenants::{Project, Tenant};
 use crate::audit::acts::Call;
 use crate::base::head::Program;
 pub use crate::base::journal::Reply;
-use crate::base::names::{Named, Removal, Subject};
+use crate::base::names::{Named, Removal};
 pub use crate::base::rejection::Rejection;
 use crate::cluster::last_backup::LastBackup;
 use crate::cluster::members::Membership;
@@ -41,7 +43,6 @@ use crate::erasures::Erasure;
 use crate::expected::Expected;
 use crate::items::{self, Part};
 use crate::sites::Order;
-use crate::sites::merge::SharedRow;
 pub use crate::turns::Origin;
 use crate::turns::release::Release;
 use crate::turns::user::UserDigest;
@@ -382,7 +383,7 @@ impl Command {
             | Command::StopBackground { .. }
             | Command::AdoptTurn(..)
             | Command::RemoveFilter(..) => FIRST,
-            Command::ReleaseTokens(_) => izar_common::wire::level::FOURTH,
+            Command::ReleaseTokens(_) => FOURTH,
             Command::PutFilter(filter) => filter.level(),
             Command::Sites(order) => order.level(),
             Command::History(_) => izar_common::wire::level::THIRD,
@@ -420,33 +421,7 @@ impl Command {
             | Command::SetProviderAccess { .. }
             | Command::SetRoute { .. } => izar_common::wire::level::THIRD,
             Command::SetSafeguards(new) => new.level(),
-            Command::SetRollout { .. } => izar_common::wire::level::FOURTH,
-        }
-    }
-
-    /// Whether the command puts a sealed text, or the key of some, into the log, even if it is refused.
-    pub(crate) fn has_text(&self) -> bool {
-        match self {
-            Command::AppendTurn { .. }
-            | Command::Submit { .. }
-            | Command::SubmitForUser { .. }
-            | Command::ImportExchanges(_)
-            | Command::ResealSecrets(_)
-            | Command::Audit(audit::Order::AddTextKey(_)) => true,
-            Command::Erasures(order) => order.text_count() > 0,
-            Command::Authorized { command, .. }
-            | Command::IfUnchanged { command, .. }
-            | Command::Administer {
-                effect: Effect::Change(command),
-                ..
-            } => command.has_text(),
-            Command::Items(order) => order.text().is_some(),
-            Command::Objects(order) => order.text().is_some(),
-            Command::Sites(Order::Merge(shipment)) => shipment.rows.iter().any(|row| match row {
-                SharedRow::Decision(decision) => decision.text_key().is_some(),
-                other => matches!(other, SharedRow::Exchange(..) | SharedRow::Part(..)),
-            }),
-            _ => false,
+            Command::SetRollout { .. } => FOURTH,
         }
     }
 
@@ -597,46 +572,6 @@ impl Command {
                 }
                 _ => 0,
             }
-    }
-}
-
-impl Subject {
-    /// What a command decides, if both sites share it.
-    pub(crate) fn of(command: &Command) -> Option<Self> {
-        Some(match command {
-            Command::PutTenant(tenant) => Self::Tenant(tenant.id.clone()),
-            Command::PutProject(project) => Self::Project(project.id.clone()),
-            Command::CreateKey(Key { id: key, .. })
-            | Command::RevokeKey(key)
-            | Command::DeleteKey(key)
-            | Command::RetireSecret(key)
-            | Command::RehashKey { key, .. }
-            | Command::SetPolicy { key, .. }
-            | Command::AddSecret { key, .. } => Self::Key(key.clone()),
-            Command::RegisterModel(manifest) => Self::Model(manifest.revision()),
-            Command::RemoveModel(revision) => Self::Model(*revision),
-            Command::Deploy(deployment) | Command::Redeploy { deployment, .. } => {
-                Self::Deployment(deployment.id.clone())
-            }
-            Command::Undeploy(id) => Self::Deployment(id.clone()),
-            Command::SetAlias { alias, .. } => Self::Alias(alias.clone()),
-            Command::PutFilter(Filter { project, .. }) | Command::RemoveFilter(project) => {
-                Self::Filter(project.clone())
-            }
-            Command::Audit(
-                audit::Order::Hold(audit::LegalHold { name, .. }) | audit::Order::Release(name),
-            ) => Self::Hold(name.clone()),
-            Command::Audit(audit::Order::AddTextKey(key)) => Self::TextKey(key.id),
-            Command::SetOptions { new, .. } => Self::Options(new.deployment.clone()),
-            Command::SetGuard { project, .. } => Self::Guard(project.clone()),
-            Command::SetProviderAccess {
-                project, provider, ..
-            } => Self::Provider(project.clone(), provider.clone()),
-            Command::SetSafeguards(_) => Self::Safeguards,
-            Command::SetNote { key, .. } => Self::Key(key.clone()),
-            Command::Remove(removal) => Self::Removal(removal.clone()),
-            _ => return None,
-        })
     }
 }
 

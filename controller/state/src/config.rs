@@ -9,6 +9,66 @@ use crate::access::tenants::Project;
 use crate::deployments::Deployment;
 use crate::{Config, State};
 
+impl Config {
+    /// The first kind of shared setting in which the rows of two sites differ. The simulations ask this, because
+    /// digests only compare what was marked as shared.
+    pub fn shared_difference(&self, other: &Self) -> Option<&'static str> {
+        // There is no `..`, so a new setting does not compile until it is sorted in here.
+        let Self {
+            tenants,
+            projects,
+            removals,
+            filters,
+            controls,
+            holds,
+            text_keys,
+            keys,
+            models,
+            deployments,
+            options,
+            aliases,
+            routes,
+            safeguards,
+            // Each site has its own.
+            asleep: _,
+            scaled: _,
+            rollouts: _,
+            standings: _,
+            gpus: _,
+            repairs: _,
+            revoked: _,
+            master_keys: _,
+            plan: _,
+            members: _,
+            elsewhere: _,
+            reverted: _,
+            is_catching_up: _,
+            rolling: _,
+            applied: _,
+            incarnation: _,
+        } = self;
+        let kinds = [
+            ("tenants", *tenants == other.tenants),
+            ("projects", *projects == other.projects),
+            ("removals", *removals == other.removals),
+            ("filters", *filters == other.filters),
+            ("controls", *controls == other.controls),
+            ("holds", *holds == other.holds),
+            ("text_keys", *text_keys == other.text_keys),
+            ("keys", *keys == other.keys),
+            ("models", *models == other.models),
+            ("deployments", *deployments == other.deployments),
+            ("options", *options == other.options),
+            ("aliases", *aliases == other.aliases),
+            ("routes", *routes == other.routes),
+            ("safeguards", *safeguards == other.safeguards),
+        ];
+        kinds
+            .into_iter()
+            .find_map(|(kind, is_equal)| (!is_equal).then_some(kind))
+    }
+}
+
 impl State {
     /// Copies the configuration for its readers.
     pub fn config_snapshot(&self) -> Config {

@@ -24,7 +24,6 @@ pub use crate::base::names::{ContextName, Link};
 use crate::base::rejection::Rejection;
 use crate::base::rows::{self, Replicated};
 use crate::base::text::TextId;
-use crate::bulk::Key;
 use crate::items::Item;
 use crate::turns::{End, Locks, Opening, Outcome};
 
@@ -115,11 +114,6 @@ impl State {
         let chain = self.visible(self.holding(project, turn)?)?;
         let is_named = |one: &Exchange| one.turn == turn || one.link.context.0 == turn;
         chain.iter().any(is_named).then_some(chain)
-    }
-
-    pub(crate) fn exchange_texts(&self) -> impl Iterator<Item = (TenantId, TextId)> {
-        let all = self.bulk.rows::<Exchange>(Key::row::<Exchange>().all());
-        all.map(|exchange| (exchange.tenant, TextId::exchange(exchange.turn)))
     }
 
     /// Whether a context belongs to its project's tenant. If both sites create a project with the same name,
@@ -367,6 +361,8 @@ impl Wire for Exchange {
 impl Replicated for Exchange {
     const IS_CONFIG: bool = false;
     const IS_BULK: bool = true;
+    const NAMED_TEXT: Option<fn(&Self) -> rows::NamedText> =
+        Some(|row| (row.tenant.clone(), TextId::exchange(row.turn), row.bytes));
 
     fn id(&self) -> impl AsRef<[u8]> {
         let ContextId(TurnId(context)) = self.link.context;
@@ -377,10 +373,6 @@ impl Replicated for Exchange {
             &self.place.to_be_bytes(),
         ]
         .concat()
-    }
-
-    fn named_text(&self) -> Option<(TenantId, TextId, u32)> {
-        Some((self.tenant.clone(), TextId::exchange(self.turn), self.bytes))
     }
 
     fn load(self, state: &mut State) -> Result<(), rows::Error> {

@@ -445,6 +445,8 @@ impl Wire for Part {
 impl Replicated for Part {
     const IS_CONFIG: bool = false;
     const IS_BULK: bool = true;
+    const NAMED_TEXT: Option<fn(&Self) -> rows::NamedText> =
+        Some(|row| (row.item.tenant.clone(), row.text(), row.bytes));
 
     fn id(&self) -> impl AsRef<[u8]> {
         let Item { project, id, .. } = &self.item;
@@ -455,10 +457,6 @@ impl Replicated for Part {
             &self.index.to_be_bytes(),
         ]
         .concat()
-    }
-
-    fn named_text(&self) -> Option<(TenantId, TextId, u32)> {
-        Some((self.item.tenant.clone(), self.text(), self.bytes))
     }
 
     fn load(self, state: &mut State) -> Result<(), rows::Error> {

@@ -11,7 +11,7 @@ use crate::access::tenants::{Project, Tenant};
 use crate::audit::{LegalHold, TextKey};
 use crate::base::head::Head;
 use crate::base::names::{self, Nonce, Removal};
-use crate::base::rows::{self, Error, FIRST_TYPE, Replicated, Row};
+use crate::base::rows::{self, Error, FIRST_TYPE, NamedText, Replicated, Row};
 use crate::base::text::TextId;
 use crate::bulk::{self, Span};
 use crate::cluster::alerts::{Alert, Silence};
@@ -103,7 +103,7 @@ pub struct Described {
     /// Whether a running controller keeps it only on disk.
     pub is_bulk: bool,
     /// The text that it names, with its tenant and its size.
-    pub text: Option<(TenantId, TextId, u32)>,
+    pub text: Option<NamedText>,
 }
 
 /// What can be done with the rows of one kind without knowing their type.
@@ -111,9 +111,12 @@ struct Kind {
     wire_type: u16,
     is_bulk: bool,
     resident: fn(&State) -> Vec<Row>,
+    texts: fn(&State) -> NamedTexts<'_>,
     load: fn(&mut State, &[u8]) -> Result<(), Error>,
     describe: fn(&[u8]) -> Result<Described, Error>,
 }
+
+type NamedTexts<'a> = Box<dyn Iterator<Item = NamedText> + 'a>;
 
 /// A fingerprint of the state at an index of the log. It is the same on all members that have
 /// applied the log up to there.
@@ -154,7 +157,7 @@ pub fn outline_spans() -> impl Iterator<Item = Span> {
 }
 
 impl Kind {
-    const fn of<T: Replicated>() -> Self {
+    const fn of<T: Replicated + 'static>() -> Self {
         Self {
             wire_type: T::TYPE,
             is_bulk: T::IS_BULK,
@@ -163,13 +166,14 @@ impl Kind {
                 T::each(state, &mut |item| rows.push(Row::of(item)));
                 rows
             },
+            texts: named_texts::<T>,
             load: |state, frame| decode::<T>(frame)?.load(state),
             describe: |frame| {
                 let item = decode::<T>(frame)?;
                 Ok(Described {
                     key: rows::key(&item),
                     is_bulk: T::IS_BULK,
-                    text: item.named_text(),
+                    text: T::NAMED_TEXT.map(|text| text(&item)),
                 })
             },
         }
@@ -184,6 +188,19 @@ impl Kind {
     fn span(&self) -> Span {
         bulk::Key::new((self.wire_type - FIRST_TYPE) as u8).all()
     }
+}
+
+fn named_texts<T: Replicated + 'static>(state: &State) -> NamedTexts<'_> {
+    let Some(text) = T::NAMED_TEXT else {
+        return Box::new(std::iter::empty());
+    };
+    if T::IS_BULK {
+        let rows = state.bulk.rows::<T>(bulk::Key::row::<T>().all());
+        return Box::new(rows.map(move |row| text(&row)));
+    }
+    let mut texts = Vec::new();
+    T::each(state, &mut |row| texts.push(text(row)));
+    Box::new(texts.into_iter())
 }
 
 fn decode<T: Replicated>(frame: &[u8]) -> Result<T, Error> {
@@ -202,11 +219,6 @@ impl State {
             let stored = stored.into_iter().flatten().map(Row::from);
             stored.chain((kind.resident)(self))
         })
-    }
-
-    /// Returns the rows that are in memory, in the order of their keys.
-    pub fn resident_rows(&self) -> impl Iterator<Item = Row> {
-        KINDS.iter().flat_map(move |kind| (kind.resident)(self))
     }
 
     /// Returns the fingerprint of all rows.
@@ -252,13 +264,8 @@ impl State {
 
     /// Every text that exists, with its tenant.
     pub fn texts(&self) -> impl Iterator<Item = (TenantId, TextId)> {
-        let requests = self.backgrounds.texts();
-        self.exchange_texts()
-            .chain(requests.map(|(tenant, id)| (tenant.clone(), id)))
-            .chain(
-                self.parts(None)
-                    .map(|part| (part.item.tenant.clone(), part.text())),
-            )
+        let all = KINDS.iter().flat_map(move |kind| (kind.texts)(self));
+        all.map(|(tenant, id, _)| (tenant, id))
     }
 
     /// The ids of all texts, sorted.

@@ -164,6 +164,16 @@ fn compare_sites(world: &World) -> anyhow::Result<()> {
     let compare = async |controller: Controller| Ok(controller.sites.compare().await?);
     let comparison = world.call(one, compare)?;
     ensure!(comparison.unsettled == 0, "{comparison:?}");
+    let config = async |controller: Controller| {
+        Ok(controller
+            .raft
+            .state()
+            .read(|state| state.config_rows().clone()))
+    };
+    let kind = world
+        .call(one, config)?
+        .shared_difference(&world.call(other, config)?);
+    ensure!(kind.is_none(), "the sites differ in their {kind:?}");
     let usage = async |controller: Controller| {
         let report =
             izar_state::reports::usage(controller.raft.state(), None, &Default::default(), 0)?;

@@ -135,7 +135,37 @@ impl State {
             Command::ImportExchanges(all) => self.describe_import(all),
             Command::Sites(_) => self.describe_partner(),
             // The others change nothing that can be shown, or only controllers propose them.
-            _ => Value::Null,
+            Command::SetPlan { .. }
+            | Command::OpenTurn(..)
+            | Command::CloseTurn { .. }
+            | Command::CloseOrphans { .. }
+            | Command::ReleaseTokens(..)
+            | Command::CompactLog { .. }
+            | Command::ResumeTurn { .. }
+            | Command::HoldGpu { .. }
+            | Command::Readmit { .. }
+            | Command::OrderRepair { .. }
+            | Command::EndRepair { .. }
+            | Command::ReportProgram { .. }
+            | Command::RehashKey { .. }
+            | Command::CountRequest(..)
+            | Command::AppendTurn { .. }
+            | Command::Expire
+            | Command::PurgeLog { .. }
+            | Command::RepeatErasures(..)
+            | Command::Submit { .. }
+            | Command::StopBackground { .. }
+            | Command::Administer { .. }
+            | Command::AdoptTurn(..)
+            | Command::Items(..)
+            | Command::ClearCache(..)
+            | Command::SetAsleep { .. }
+            | Command::UpdateMasterKeys(..)
+            | Command::ResealSecrets(..)
+            | Command::History(..)
+            | Command::Authorized { .. }
+            | Command::SubmitForUser { .. }
+            | Command::Scale(..) => Value::Null,
         }
     }
 }

@@ -22,6 +22,9 @@ pub(crate) const LIMIT: usize = 8 << 20;
 /// Holds each row that a turn changes. Growing a buffer would cost more than encoding the row.
 const USUAL_BYTES: usize = 320;
 
+/// A text, with its tenant and its size.
+pub type NamedText = (TenantId, TextId, u32);
+
 /// Something that every member stores and that is a row of its own.
 ///
 /// Its [`Wire::TYPE`] is [`FIRST_TYPE`] plus its place in `tables::KINDS`.
@@ -31,13 +34,11 @@ pub(crate) trait Replicated: Wire {
     /// Whether its rows stay on disk (`bulk`).
     const IS_BULK: bool = false;
 
+    /// Finds the text that a row names, if rows of this kind name one.
+    const NAMED_TEXT: Option<fn(&Self) -> NamedText> = None;
+
     /// What distinguishes the row from others of its kind.
     fn id(&self) -> impl AsRef<[u8]>;
-
-    /// The text that it names, with its tenant and its size.
-    fn named_text(&self) -> Option<(TenantId, TextId, u32)> {
-        None
-    }
 
     /// Shows every row of this kind to `visit`, in the order of their ids. Bulk kinds leave it out.
     fn each(_: &State, _visit: &mut dyn FnMut(&Self)) {

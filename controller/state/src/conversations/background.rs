@@ -65,12 +65,6 @@ impl Backgrounds {
         self.all.range(names).map(|(_, request)| request)
     }
 
-    pub fn texts(&self) -> impl Iterator<Item = (&TenantId, TextId)> {
-        self.all
-            .values()
-            .map(|request| (&request.tenant, TextId::request(request.turn)))
-    }
-
     /// Those that have expired, oldest first.
     pub fn expired(&self, now_ms: u64) -> impl Iterator<Item = Name> {
         let expired = self
@@ -230,6 +224,8 @@ impl Wire for Background {
 
 impl Replicated for Background {
     const IS_CONFIG: bool = false;
+    const NAMED_TEXT: Option<fn(&Self) -> rows::NamedText> =
+        Some(|row| (row.tenant.clone(), TextId::request(row.turn), row.bytes));
 
     fn id(&self) -> impl AsRef<[u8]> {
         [
@@ -238,10 +234,6 @@ impl Replicated for Background {
             &self.turn.0.to_be_bytes(),
         ]
         .concat()
-    }
-
-    fn named_text(&self) -> Option<(TenantId, TextId, u32)> {
-        Some((self.tenant.clone(), TextId::request(self.turn), self.bytes))
     }
 
     fn each(state: &State, visit: &mut dyn FnMut(&Self)) {

@@ -33,6 +33,7 @@ bugs! {
     RecordsCopiedTwice,
     TrailOvertakesRows,
     LagResetEarly,
+    GuardNotShared,
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::decisions::Decision;
 use super::feed::Shipment;
 use crate::State;
+use crate::audit::TextKey;
 use crate::base::journal::Step;
 use crate::base::names::{Day, Loss, Name, Nonce, Rights};
 use crate::base::rejection::Refusal;
@@ -50,7 +51,28 @@ pub enum SharedRow {
     DroppedDays(Day),
 }
 
+/// What a row has that an erasure must also remove from the log.
+pub(crate) enum Erasable<'a> {
+    Text(&'a [u8]),
+    Key(&'a TextKey),
+}
+
 impl SharedRow {
+    pub(crate) fn erasable(&self) -> Option<Erasable<'_>> {
+        match self {
+            Self::Exchange(_, sealed) | Self::Part(_, sealed) => Some(Erasable::Text(sealed)),
+            Self::Decision(decision) => decision.text_key().map(Erasable::Key),
+            Self::Erasure(_)
+            | Self::Rights(_)
+            | Self::Loss(_)
+            | Self::Tally(_)
+            | Self::Nonce(_)
+            | Self::Date(_)
+            | Self::Sheet(_)
+            | Self::DroppedDays(_) => None,
+        }
+    }
+
     /// The feature level that a site must have before it merges this row.
     pub fn level(&self) -> u16 {
         match self {

@@ -103,7 +103,7 @@ fn every_planted_bug_is_found() {
 
 fn run(seed: u64) -> Result<()> {
     let mut world = World::new(seed)?;
-    // These runs are at level 3.
+    // These runs are at level 3. In half of them, the sites go on to level 4 at different times.
     let mut ward = (seed % 5 < 2).then(wipes::Ward::default);
     for step in 0..STEPS {
         world.is_cut |= step == STEPS / 2;
@@ -111,6 +111,12 @@ fn run(seed: u64) -> Result<()> {
         if let Some(ward) = &mut ward {
             ward.step(&mut world)
                 .with_context(|| format!("step {step}"))?;
+            if seed.is_multiple_of(5) && step % 100 == 99 {
+                world.upgrade(step / 100 % 2);
+            }
+            if step % 8 == 0 {
+                world.change_later_setting();
+            }
         }
     }
     world.sites.iter_mut().for_each(|site| site.ahead_ms = 0);

@@ -275,7 +275,29 @@ fn zip(ours: &mut Setting, theirs: &Setting, visit: &mut Visit<'_>) {
             visit("display_name", &mut (ours, theirs))
         }
         (Setting::Hold(_, ours), Setting::Hold(_, theirs)) => visit("hold", &mut (ours, theirs)),
-        _ => {}
+        // These tombstones are final, so they need no version.
+        (Setting::Key(..) | Setting::TextKey(..), _) => {}
+        // One subject has one kind of setting, so these never occur. A new kind needs a rule above.
+        (
+            Setting::Tenant(..)
+            | Setting::Project(..)
+            | Setting::Model { .. }
+            | Setting::Deployment(..)
+            | Setting::Alias(..)
+            | Setting::Filter(..)
+            | Setting::Hold(..)
+            | Setting::Options(..)
+            | Setting::Safeguards(..)
+            | Setting::Removal(..)
+            | Setting::Carried(..)
+            | Setting::Guard(..)
+            | Setting::Provider(..)
+            | Setting::Route(..)
+            | Setting::DisplayName(..)
+            | Setting::DeploymentFields { .. }
+            | Setting::OptionFields(..),
+            _,
+        ) => {}
     }
 }
 

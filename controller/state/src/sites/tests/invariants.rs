@@ -214,17 +214,9 @@ impl World {
                 "the sites differ in {name:?}"
             );
         }
-        let [ours, theirs] = self.sites.each_ref().map(|Site { config: c, .. }| {
-            (
-                &c.tenants,
-                &c.projects,
-                &*c.keys,
-                &c.models,
-                &c.deployments,
-                &c.aliases,
-            )
-        });
-        ensure!(ours == theirs, "the configurations differ");
+        let [ours, theirs] = self.sites.each_ref().map(|site| site.state.config_rows());
+        let kind = ours.shared_difference(theirs);
+        ensure!(kind.is_none(), "the sites differ in their {kind:?}");
         Ok(())
     }
 

@@ -1,10 +1,13 @@
 //! What simulated operators and clients do.
 
 use izar_common::id::{ContextId, Hash, ProjectId, TurnId};
+use izar_common::wire::{Tagged, level};
 use rand::prelude::*;
 
 use super::invariants::Fact;
 use super::{DAY_MS, Message, World};
+use crate::access::controls::{Access, Guard};
+use crate::access::filters::Filter;
 use crate::access::keys::{Credential, Key, KeyStatus};
 use crate::access::policy::Policy;
 use crate::access::tenants::{Project, Tenant};
@@ -12,6 +15,8 @@ use crate::base::journal::Reply;
 use crate::base::names::{Day, Link, Nonce};
 use crate::base::rejection::{Exceeded, Rejection};
 use crate::command::Command;
+use crate::deployments::options::DeploymentOptions;
+use crate::deployments::routes::Route;
 use crate::fixture::{close, deployment, manifest, name};
 use crate::sites::Order;
 use crate::turns::{Once, Opening, Outcome, Terms};
@@ -76,8 +81,11 @@ impl World {
         let (config, new, random) = (&self.sites[at].config, self.counter, &mut self.random);
         let mut tenant = config.tenants["default"].clone();
         let [id, other] = [(); 2].map(|()| name(["m", "n"].choose(random).unwrap()));
+        // A site at level 4 can bring a removed deployment back, with the last values that it knows.
+        let own_level = self.sites[at].state.level();
         let deployed = config
             .any_deployment(&id)
+            .filter(|_| own_level != level::THIRD)
             .map(|old| Fact::Replaced(old.constraints.gpus));
         Some(match random.random_range(0..13) {
             0..4 => {
@@ -109,7 +117,10 @@ impl World {
                 (deployment.id, deployment.constraints.gpus) = (id, new);
                 (Command::Deploy(deployment), deployed)
             }
-            11 => (Command::Undeploy(id), deployed),
+            11 => (
+                Command::Undeploy(id),
+                deployed.filter(|_| own_level < level::THIRD),
+            ),
             _ => (
                 Command::SetAlias {
                     alias: id,
@@ -118,6 +129,64 @@ impl World {
                 None,
             ),
         })
+    }
+
+    /// Changes one of the settings that sites have at level 3.
+    pub fn change_later_setting(&mut self) {
+        let random = &mut self.random;
+        let at = self.off.map_or(random.random_range(0..2), |off| 1 - off);
+        let state = &self.sites[at].state;
+        let project = name(PROJECTS.choose(random).unwrap());
+        let id = name(["m", "n"].choose(random).unwrap());
+        let number = random.random_range(1..5);
+        let is_set = random.random_bool(0.6);
+        let command = match random.random_range(0..8) {
+            0 => {
+                let guard = Guard {
+                    service: format!("guard-{number}"),
+                    checks_answers: true,
+                    fails_open: false,
+                };
+                let guard = is_set.then_some(Tagged(guard));
+                Command::SetGuard { project, guard }
+            }
+            1 => Command::SetProviderAccess {
+                project,
+                provider: "far".into(),
+                access: is_set.then_some(Tagged(Access { documents: true })),
+            },
+            2 if is_set => Command::PutFilter(Filter::new(
+                project,
+                &format!("[list] block\nterm{number}\n"),
+            )),
+            2 => Command::RemoveFilter(project),
+            3 | 4 => Command::SetRoute {
+                name: name("chat"),
+                route: is_set.then(|| Tagged(Route::to(id))),
+            },
+            5 => {
+                let was = state.config.options_of(&id);
+                let mut options = was.clone();
+                options.0.max_replicas = is_set.then_some(number);
+                let new = DeploymentOptions {
+                    deployment: id,
+                    options,
+                };
+                Command::SetOptions { was, new }
+            }
+            _ => {
+                // Only then does scaling bring back no value that the other site has replaced.
+                let is_apart = state.usable_level() >= level::FOURTH
+                    && state.kept_deployments().all(|kept| *kept != id);
+                let old = state.config.deployments.get(&id).filter(|_| is_apart);
+                let Some(mut scaled) = old.cloned() else {
+                    return;
+                };
+                scaled.replicas = number;
+                Command::Deploy(scaled)
+            }
+        };
+        self.apply(at, command);
     }
 
     fn change_key(&mut self, at: usize) -> Option<(Command, Option<Fact>)> {
