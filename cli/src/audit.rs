@@ -110,9 +110,18 @@ pub struct Filter {
     /// Only the acts of this administrator: a user's name, or a key's id
     #[arg(long, value_name = "NAME")]
     actor: Option<String>,
-    /// Only the turns of this end user, by the name that the application sent; write `--user=-x` if it begins with a dash
+    /// Only the turns and refusals of this end user, by the name that the application sent; write `--user=-x` if it begins with a dash
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
+    /// Only requests that named this route as their model
+    #[arg(long, value_name = "NAME")]
+    route: Option<String>,
+    /// Only requests that were meant for this hosted provider
+    #[arg(long, value_name = "NAME")]
+    provider: Option<String>,
+    /// Only requests of projects that had this guard service
+    #[arg(long, value_name = "NAME")]
+    guard: Option<String>,
     /// Only records of this project
     #[arg(long)]
     project: Option<String>,
@@ -246,7 +255,7 @@ async fn search(filter: &Filter, limit: usize, common: &Common) -> anyhow::Resul
 async fn search_csv(filter: &Filter, limit: usize, common: &Common) -> anyhow::Result<()> {
     let mut header = sheet::header(&[
         "time", "site", "seq", "event", "request", "project", "key", "address", "status",
-        "summary", "record",
+        "summary", "record", "user", "route", "provider", "sent_to", "guard",
     ]);
     let print = |page: Vec<Entry>| {
         let rows: Vec<_> = page.into_iter().map(csv_row).collect();
@@ -334,6 +343,9 @@ impl Filter {
             ("status", &self.status),
             ("request", &self.request),
             ("event", &self.event),
+            ("route", &self.route),
+            ("provider", &self.provider),
+            ("guard", &self.guard),
             ("site", &self.site),
         ]);
         let path = format!(
@@ -400,6 +412,11 @@ fn csv_row(entry: Entry) -> Vec<String> {
         entry.status.map(|n| n.to_string()).unwrap_or_default(),
         entry.summary,
         entry.record.get().to_owned(),
+        entry.user.unwrap_or_default(),
+        entry.route.unwrap_or_default(),
+        entry.provider.unwrap_or_default(),
+        entry.sent_to.unwrap_or_default(),
+        entry.guard.unwrap_or_default(),
     ]
 }
 

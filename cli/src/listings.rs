@@ -4,6 +4,7 @@
 mod drain;
 
 use clap::Subcommand;
+use izar_admin_types::audit::RequestFacts;
 use izar_admin_types::trace::EventKind;
 use izar_admin_types::{self as view, Standing, WithOldNames};
 use izar_client::admin::{Admin, escape};
@@ -220,20 +221,16 @@ pub fn human_story(explained: &view::Explained) -> String {
                 "  record: {} by key {} of project {}, {} tokens in, {} out, {}{reason}{exact}{lasted}",
                 turn.deployment, turn.key, turn.project, turn.prompt_tokens, turn.completion_tokens, turn.outcome
             ));
+            let facts = RequestFacts::among(&turn.details.parameters);
             if let Some(version) = &turn.details.filter {
                 let (prompt, answer) = (describe(&turn.details.hits), describe(&turn.answer_hits));
                 lines.push(format!("  word list {}: found {prompt} in the prompt, and {answer} in the answer", show::short(version)));
-            } else if turn.details.parameters.contains("guard=") {
+            } else if facts.guard.is_some() {
                 let (prompt, answer) = (describe(&turn.details.hits), describe(&turn.answer_hits));
                 lines.push(format!("  guard: found {prompt} in the prompt, and {answer} in the answer"));
             }
-            for parameter in turn.details.parameters.split(' ') {
-                match parameter.split_once('=') {
-                    Some(("via", route)) => lines.push(format!("  chosen by route {route}")),
-                    Some(("sent_to", host)) => lines.push(format!("  hosted at {host}")),
-                    _ => {}
-                }
-            }
+            lines.extend(facts.route.map(|route| format!("  chosen by route {route}")));
+            lines.extend(facts.sent_to.map(|host| format!("  hosted at {host}")));
             if turn.details.cached {
                 lines.push("  answered from the cache".to_owned());
             }

@@ -39,6 +39,11 @@ const COLUMNS = /** @type {const} */ ([
   "address",
   "status",
   "summary",
+  "user",
+  "route",
+  "provider",
+  "sent_to",
+  "guard",
 ]);
 
 /** @param {State} state @returns {Page} */

@@ -305,6 +305,11 @@ interface AuditRecord {
   key: string | null;
   address: string | null;
   status: number | null;
+  user: string | null;
+  route: string | null;
+  provider: string | null;
+  sent_to: string | null;
+  guard: string | null;
   summary: string;
   record: { what: unknown };
 }

@@ -254,8 +254,8 @@ export const REFUSALS = {
   "this controller has no receivers; add [alerts.mail.NAME] or [alerts.webhooks.NAME] to its configuration":
     "该控制器没有告警接收方，请在配置中添加 [alerts.mail.NAME] 或 [alerts.webhooks.NAME]",
   "there is no rule {0}; see izar alerts rules": "告警规则 {0} 不存在",
-  "only turn_opened records name a user, so user cannot be combined with status, actor or another event":
-    "按终端用户搜索时，不能同时指定状态码、管理员或 turn_opened 以外的事件",
+  "only turn_opened, called and erased records name a user, route, provider or guard, so these cannot be combined with status, actor or another event":
+    "按终端用户、路由、服务商或护栏搜索时，不能同时指定状态码、管理员，或 turn_opened、called、erased 以外的事件",
   "the texts of {0} have been erased": "请求 {0} 的全文已擦除",
   "{0} is not an HTTP status such as 429, or a class such as 4xx":
     "{0}无效，请填写 429 这样的状态码，或 4xx 这样的范围",

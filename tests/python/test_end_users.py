@@ -1,6 +1,7 @@
 """End users who share one key are found, exported and erased apart (docs/end-users.md)."""
 
 import base64
+import csv
 import json
 import re
 import secrets
@@ -155,6 +156,24 @@ class OneSite(Users, Cluster):
         self.assertEqual((again.id, again.choices, self.exported("repeater")), (first.id, first.choices, []))
         guess = CHAT | {"messages": [{"role": "user", "content": "a guess"}]}
         self.assertRaises(openai.UnprocessableEntityError, create, **guess, user="repeater")
+
+    def test_refusals_name_their_user_and_route_and_an_erased_user_is_no_request(self):
+        until(lambda: self.izar("level")["usable"] >= 4)
+        self.izar("routes set desk echo")
+        requests = [self.respond("refused", model="desk")._request_id]
+        for user, headers in (("refused", {}), ("overruled", {HEADER: "refused"})):
+            with self.assertRaises(openai.APIStatusError) as refusal:
+                self.respond(user, model="desk", previous_response_id="resp_" + "1" * 32, extra_headers=headers)
+            requests.append(refusal.exception.request_id)
+        self.izar("contexts remove default --user refused")
+        until(lambda: self.found("refused") == requests)
+
+        [erased] = json.loads(self.printed("--json audit search --event erased", "refused"))["records"]
+        self.assertIsNone(erased["request"])
+        self.assertEqual(erased["summary"], f"project default, end user {erased['user']}, count 1")
+        rows = csv.DictReader(self.printed("audit search --csv", "refused").splitlines())
+        self.assertEqual([(row["user"], row["route"], row["provider"]) for row in rows], [(erased["user"], "desk", "")] * 3)
+        self.izar("routes remove desk")
 
     def test_a_tenant_cannot_delete_by_a_reserved_id(self):
         api, signed = self.api, self.client(self.izar("keys create --pair"))

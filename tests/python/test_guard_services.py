@@ -200,6 +200,8 @@ class Contract(Guarded):
         search = f"audit search --project {self.project}"
         trail = until(lambda: "has blocked" in (found := json.dumps(self.izar(search))) and found)
         self.assertIn("block guard:names", trail)
+        until(lambda: self.izar(f"{search} --guard names --event called")["records"])
+        self.assertIn(error.request_id, str(self.izar(f"{search} --guard names --event turn_opened")))
         self.assertNotIn("Zelda", trail + json.dumps(self.izar(f"explain {error.request_id}")))
         self.assertGreater(self.metric('izar_guard_checks_total{service="names",side="input",verdict="blocked"'), 15)
 

@@ -389,6 +389,11 @@ class Hosted(Hosting):
         opening, closing = self.records(answer)
         self.assertEqual((answer.json()["model"], opening["deployment"]), (self.NAME, self.NAME))
         self.assertIn("via=mixed sent_to=localhost", opening["details"]["parameters"])
+        provider = self.NAME.split("/")[0]
+        search = f"audit search --request {opening['turn']} --route mixed --provider"
+        [entry] = self.izar(f"{search} {provider}")["records"]
+        self.assertEqual([entry[name] for name in ("route", "provider", "sent_to")], ["mixed", provider, "localhost"])
+        self.assertEqual(self.izar(f"{search} another")["records"], [])
         self.assertEqual(opening["terms"]["tokens"], int(headers["content-length"]) - len(',"max_tokens":16') + 16)
         self.assertEqual(closing["outcome"]["finished"]["usage"]["prompt_tokens"], 11)
 

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use izar_common::id::TurnId;
 use izar_state::audit::acts::Act;
 pub use izar_state::audit::{Event, LegalHold, Position, Record};
+pub use izar_state::turns::facts::RequestFacts;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -65,6 +66,16 @@ pub struct Entry {
     pub key: Option<String>,
     pub address: Option<IpAddr>,
     pub status: Option<u16>,
+    /// The keyed digest of the end user.
+    pub user: Option<String>,
+    /// The route that the request named as its model.
+    pub route: Option<String>,
+    /// The hosted provider that it was meant for.
+    pub provider: Option<String>,
+    /// That provider's host, unless the request was stopped before it left.
+    pub sent_to: Option<String>,
+    /// The guard service of its project.
+    pub guard: Option<String>,
     pub summary: String,
     /// Exactly as it is stored and signed.
     pub record: Box<RawValue>,

@@ -31,6 +31,7 @@ use izar_config::audit::Settings;
 use izar_consensus::raft::{Raft, Unavailable};
 use izar_state::audit::{Call, Checkpoint, Order};
 use izar_state::command::Command;
+use izar_state::turns::facts::RequestFacts;
 use tokio::sync::watch;
 
 use crate::kms::Keyring;
@@ -82,8 +83,8 @@ impl Audit {
     }
 
     /// Records a call soon, without waiting for that.
-    pub fn note(&self, tenant: Option<TenantId>, call: Call) {
-        self.0.calls.push(tenant, call);
+    pub fn note(&self, tenant: Option<TenantId>, call: Call, facts: RequestFacts) {
+        self.0.calls.push(tenant, call, facts);
     }
 
     /// Whether the disk has reached its reserve.

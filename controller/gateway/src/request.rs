@@ -34,7 +34,7 @@ use crate::capsule::{self, Content};
 use crate::dialect::{Dialect, Proof};
 use crate::front::{REQUEST_ID, Streamed, client_address, context};
 use crate::response::{self, EventBody, json};
-use crate::visit::Visit;
+use crate::visit::{Visit, note_body};
 use crate::{Gateway, headers, idempotency};
 pub use endpoint::{Endpoint, Taken};
 
@@ -91,7 +91,7 @@ pub async fn resume(
         visit.fail(&error);
         gateway.refuse(&error)
     });
-    visit.end(&gateway.turns, &gateway.audit, &mut response);
+    visit.end(&gateway, &mut response);
     response
 }
 
@@ -112,6 +112,7 @@ async fn receive(
     let (gateway, headers) = (&gateway, &head.headers);
     let dialect = dialect.variant(headers).unwrap_or(dialect);
     let request = parse(dialect, &body)?;
+    note_body(request.options.user, &request.model);
 
     let mut received = Received {
         dialect,

@@ -1,17 +1,32 @@
 //! Notes calls that open no turn for the audit trail.
 
+use std::cell::Cell;
+use std::pin::Pin;
+
 use axum::body::Body;
 use axum::http::{Method, Response, Uri};
-use izar_cluster::audit::Audit;
-use izar_common::id::{KeyId, ProjectId, TenantId};
+use izar_common::id::{KeyId, ProjectId, SERVED_LIMIT, TenantId};
 use izar_common::key_text::redact;
+use izar_inference::end_user::EndUser;
 use izar_inference::error::Error;
 use izar_inference::request_context::RequestContext;
-use izar_inference::turns::Turns;
 use izar_state::Key;
 use izar_state::audit::Call;
+use izar_state::turns::facts::{RequestFacts, provider_of};
 
+use crate::Gateway;
 use crate::front::{REQUEST_ID, client_address};
+
+tokio::task_local! {
+    static NAMED: Cell<Named>;
+}
+
+/// What a request has named.
+#[derive(Default)]
+struct Named {
+    user: Option<EndUser>,
+    model: Option<String>,
+}
 
 /// A call while it is being answered.
 pub struct Visit {
@@ -21,6 +36,14 @@ pub struct Visit {
     tenant: Option<TenantId>,
     caller: Option<(ProjectId, KeyId)>,
     code: Option<&'static str>,
+    named: Named,
+}
+
+/// Tells the call that [`Visit::watch`] runs what its body names, in case it is refused.
+pub(crate) fn note_body(user: Option<EndUser>, model: &str) {
+    let model = (model.len() <= SERVED_LIMIT).then(|| model.to_owned());
+    // The lines of a batch are no calls.
+    let _ = NAMED.try_with(|named| named.set(Named { user, model }));
 }
 
 impl Visit {
@@ -32,6 +55,7 @@ impl Visit {
             tenant: None,
             caller: None,
             code: None,
+            named: Named::default(),
         }
     }
 
@@ -41,20 +65,35 @@ impl Visit {
         self.caller = Some((key.project.clone(), key.id.clone()));
     }
 
+    /// Names the end user in its header.
+    pub fn name_user(&mut self, user: Option<EndUser>) {
+        self.ctx.user = user;
+    }
+
+    /// Runs the call's handler, and keeps what that passes to [`note_body`].
+    pub async fn watch<F: Future>(&mut self, handler: Pin<&mut F>) -> F::Output {
+        let watched = async {
+            let output = handler.await;
+            self.named = NAMED.with(Cell::take);
+            output
+        };
+        NAMED.scope(Cell::default(), watched).await
+    }
+
     pub fn fail(&mut self, error: &Error) {
         self.code = Some(error.row().code);
     }
 
     /// Records the call, unless it has opened a turn. If that turn is only noted on this controller's disk
     /// so far, the response says so.
-    pub fn end(self, turns: &Turns, audit: &Audit, response: &mut Response<Body>) {
+    pub fn end(self, gateway: &Gateway, response: &mut Response<Body>) {
         let RequestContext { turn, label, .. } = self.ctx;
-        if turns.is_provisional(turn) {
+        if gateway.turns.is_provisional(turn) {
             let deferred = "deferred".try_into().expect("it is plain ASCII");
             response.headers_mut().insert("x-izar-audit", deferred);
             return;
         }
-        if turns.is_recorded(turn) {
+        if gateway.turns.is_recorded(turn) {
             return;
         }
         // A path that was not understood can hold anything, and that of a stream lets others read it.
@@ -63,8 +102,11 @@ impl Visit {
             false => label.route,
         };
         let earlier = response.headers().get(REQUEST_ID);
+        // Anybody can send the name of a key pair, and that of a user.
+        let is_refusal = self.code.is_some() && response.status() != 401;
+        let facts = is_refusal.then(|| self.facts(gateway)).flatten();
         let (project, key) = self.caller.unzip();
-        audit.note(
+        gateway.audit.note(
             self.tenant,
             Call {
                 turn: earlier
@@ -77,6 +119,30 @@ impl Visit {
                 status: response.status().as_u16(),
                 code: self.code.map(str::to_owned),
             },
+            facts.unwrap_or_default(),
         );
+    }
+
+    /// Only names that the configuration has are recorded, because a body can hold anything.
+    fn facts(&self, gateway: &Gateway) -> Option<RequestFacts> {
+        let tenant = self.tenant.as_ref()?;
+        let (project, _) = self.caller.as_ref()?;
+        let config = gateway.keys.config();
+        let user = self.ctx.or_user(self.named.user).user;
+        let route = self
+            .named
+            .model
+            .as_deref()
+            .and_then(|name| config.routes.get_key_value(name));
+        // A request for a route with targets of its own need not have been meant for its provider.
+        let hosted =
+            route.and_then(|(_, route)| route.hosted.as_ref().filter(|_| route.targets.is_empty()));
+        Some(RequestFacts {
+            user: user.map(|user| gateway.audit.user_digest(tenant, project.as_str(), user)),
+            route: route.map(|(name, _)| name.to_string()),
+            provider: hosted.and_then(provider_of).map(str::to_owned),
+            sent_to: None,
+            guard: config.guard_of(project).map(|guard| guard.service.clone()),
+        })
     }
 }

@@ -13,6 +13,7 @@ use izar_common::manifest::Manifest;
 use izar_common::wire::agent::EngineOptions;
 use izar_consensus::raft::Raft;
 use izar_state::items::{self, Item};
+use izar_state::turns::facts::NO_REVISION;
 use izar_state::{Config, Deployment, Model};
 use izar_text::{Bundle, Defaults, Text};
 use tokio::sync::watch;
@@ -24,9 +25,6 @@ use crate::sampling;
 
 /// The most models that an error suggests.
 const SUGGESTED: usize = 5;
-
-/// What the records of a hosted model have as its revision.
-pub(crate) const HOSTED_REVISION: Hash = Hash([0; 32]);
 
 /// Stands in for the unknown tokenizer of a hosted model: each byte is a token.
 static BYTES: LazyLock<Arc<Text>> =
@@ -61,7 +59,7 @@ impl Served {
     fn hosted(model: Arc<izar_hosted::Model>) -> Self {
         Self {
             deployment: model.name.clone(),
-            revision: HOSTED_REVISION,
+            revision: NO_REVISION,
             engine: EngineOptions::default(),
             context: model.settings.context,
             max_answer_tokens: Some(model.settings.max_answer_tokens),

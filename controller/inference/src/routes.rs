@@ -58,7 +58,7 @@ impl Inference {
         };
         models::check_scope(&config, caller, name.as_str())?;
         if let Some(first) = self.first_opening(caller, claim).await {
-            if first.revision == models::HOSTED_REVISION {
+            if first.provider().is_some() {
                 hosted::check_claim(&first.deployment, claim)?;
             }
             return Targets::new(self, name, vec![first.deployment], None).map(Some);

@@ -9,7 +9,6 @@ use izar_consensus::raft::Raft;
 use izar_state::turns::{Once, Turn};
 
 use crate::error::Error;
-use crate::models::HOSTED_REVISION;
 use crate::provisional::Provisional;
 use crate::request_context::RequestContext;
 use crate::running;
@@ -42,7 +41,7 @@ impl Turns {
     /// follows from the last one, so that it too runs only once. Returns the name that counts now.
     pub fn after_hosted_failures(&self, mut once: Once) -> Once {
         let has_failed = |turn: &Turn| {
-            turn.opening.revision == HOSTED_REVISION && turn.closed.is_some() && !turn.is_finished()
+            turn.opening.provider().is_some() && turn.closed.is_some() && !turn.is_finished()
         };
         for _ in 0..HOSTED_RETRIES {
             match self.named(&once) {

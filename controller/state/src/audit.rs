@@ -9,7 +9,7 @@ pub mod acts;
 use std::net::IpAddr;
 
 use izar_common::id::{Hash, HoldId, KeyId, NodeId, ProjectId, TenantId, TurnId};
-use izar_common::wire::{Wire, level};
+use izar_common::wire::{Tagged, Wire, level};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -29,12 +29,15 @@ pub use crate::base::trail::{
     encode, ends, first, frames, pack, records, unpack,
 };
 use crate::erasures::Erasure;
+use crate::turns::facts::RequestFacts;
 use crate::{Config, State};
 
 /// Legal holds of a site.
 const HOLD_LIMIT: usize = 1_000;
 /// An upper bound for the bytes of a call in a command.
 const CALL_BYTES: usize = 600;
+/// The same for its facts.
+const FACTS_BYTES: usize = 400;
 
 /// A command about the audit trail.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -58,6 +61,11 @@ pub enum Order {
     NoteModelKey {
         agent: NodeId,
         revision: Hash,
+    },
+    /// Like `Calls`, with what is known about each.
+    DescribedCalls {
+        calls: Vec<(Call, Tagged<RequestFacts>)>,
+        omitted: u64,
     },
 }
 
@@ -126,6 +134,7 @@ impl Order {
             | Self::Release(..)
             | Self::Forwarded(..)
             | Self::NoteModelKey { .. } => level::FIRST,
+            Self::DescribedCalls { .. } => level::FOURTH,
         }
     }
 
@@ -134,6 +143,7 @@ impl Order {
         match self {
             Self::Checkpoint { .. } => 2 * 64 * size_of::<Hash>(),
             Self::Calls { calls, .. } => calls.len() * CALL_BYTES,
+            Self::DescribedCalls { calls, .. } => calls.len() * (CALL_BYTES + FACTS_BYTES),
             Self::Text(text) => text.sealed.len(),
             Self::AddTextKey(key) => key.sealed.len(),
             Self::Hold(hold) => hold.reason.len(),
@@ -156,6 +166,7 @@ impl Config {
             }
             Order::Checkpoint { .. }
             | Order::Calls { .. }
+            | Order::DescribedCalls { .. }
             | Order::Text(..)
             | Order::AddTextKey(..)
             | Order::Forwarded(..)
@@ -184,14 +195,10 @@ impl State {
                 }
             }
             Order::Calls { calls, omitted } => {
-                for call in calls {
-                    self.note_call(step, call.key.as_ref(), call.status, step.at);
-                    self.audit(step, Event::Called(call));
-                }
-                if omitted > 0 {
-                    self.audit(step, Event::CallsOmitted { count: omitted });
-                }
+                let calls = calls.into_iter().map(|call| (call, Tagged::default()));
+                self.record_calls(step, calls.collect(), omitted);
             }
+            Order::DescribedCalls { calls, omitted } => self.record_calls(step, calls, omitted),
             Order::Text(text) if self.is_erased(&text) => {}
             Order::Text(text) => self.audit(step, Event::Text(text)),
             Order::AddTextKey(key) => {
@@ -218,6 +225,22 @@ impl State {
             }
         }
         Ok(())
+    }
+
+    fn record_calls(
+        &mut self,
+        step: &mut Step,
+        calls: Vec<(Call, Tagged<RequestFacts>)>,
+        omitted: u64,
+    ) {
+        for (call, Tagged(facts)) in calls {
+            self.note_call(step, call.key.as_ref(), call.status, step.at);
+            let facts = facts.into();
+            self.audit(step, Event::Called { call, facts });
+        }
+        if omitted > 0 {
+            self.audit(step, Event::CallsOmitted { count: omitted });
+        }
     }
 
     /// Whether the text belongs to a turn that was running when its project was erased.

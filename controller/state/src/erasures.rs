@@ -11,6 +11,7 @@ pub(crate) mod copies;
 pub(crate) mod marks;
 mod records;
 pub(crate) mod sweeps;
+mod target;
 pub mod users;
 pub(crate) mod wipes;
 
@@ -25,6 +26,8 @@ use crate::base::rows::{self, Replicated};
 pub(crate) use copies::Source;
 pub(crate) use marks::Mark;
 pub(crate) use sweeps::Sweep;
+pub use target::ErasureTarget;
+pub use wipes::Extent;
 
 const DAY_MS: u64 = 86_400_000;
 /// How much longer a site with a partner remembers an erasure. During a partition, the partner can keep
@@ -39,8 +42,7 @@ pub const ALL_ITEMS: TurnId = TurnId(u128::MAX);
 pub struct Erasure {
     pub tenant: TenantId,
     pub project: ProjectId,
-    /// This turn and all that follow from it, or the item with this id; `None`: every conversation that began before `at_ms`.
-    /// [`ALL_ITEMS`] and the ids of wipes and end users are reserved.
+    /// The stored form of its [`ErasureTarget`].
     pub turn: Option<TurnId>,
     pub at_ms: u64,
     pub expires_ms: u64,

@@ -444,7 +444,13 @@ pub enum Event {
     AlertResolved {
         alert: cluster::alerts::Name,
     },
-    Called(Call),
+    Called {
+        #[serde(flatten)]
+        call: Call,
+        /// Only a refusal has any, from feature level 4 on.
+        #[serde(flatten)]
+        facts: Box<turns::facts::RequestFacts>,
+    },
     /// There were more calls without a turn than can be recorded.
     CallsOmitted {
         count: u64,
@@ -541,7 +547,7 @@ impl audit::Event {
             | Self::DrillPlanned { .. }
             | Self::AlertFired { .. }
             | Self::AlertResolved { .. }
-            | Self::Called(..)
+            | Self::Called { .. }
             | Self::CallsOmitted { .. }
             | Self::Text(..)
             | Self::TextKeyDestroyed { .. }

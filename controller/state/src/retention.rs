@@ -19,7 +19,7 @@ use izar_common::wire::level;
 use crate::base::journal::Step;
 use crate::base::rejection::Rejection;
 use crate::erasures::wipes::Extent;
-use crate::erasures::{ALL_ITEMS, Erasure};
+use crate::erasures::{Erasure, ErasureTarget};
 use crate::items::Item;
 use crate::{Event, State};
 pub use order::Order;
@@ -199,10 +199,10 @@ impl State {
             step.unsend(theirs);
         }
 
-        if let Some(user) = merged.user() {
+        if let ErasureTarget::User(user) = merged.target() {
             count += self.erase_unanswered(step, &merged, user);
         }
-        if turn.is_none() {
+        if merged.target() == ErasureTarget::EarlierConversations {
             // First turns that are still running here would be stored later.
             let is_unstored = |first: &TurnId| {
                 first.ms() < merged.at_ms && self.visible_holding(&project, *first).is_none()
@@ -274,7 +274,7 @@ impl State {
 
         self.record_erasure(step, erasure);
         self.begin_cache_epoch(step, &erasure.tenant);
-        if erasure.turn.is_none() {
+        if erasure.target() == ErasureTarget::EarlierConversations {
             self.destroy_text_keys(step, erasure);
             self.interrupt_turns(step, erasure);
             self.drop_erased_attachments(step, project);
@@ -287,9 +287,9 @@ impl State {
 
     /// Removes the items that an erasure names, if any, and erases the turns that have their passages.
     fn erase_item(&mut self, step: &mut Step, erasure: &Erasure) -> u64 {
-        let named = match erasure.turn {
-            Some(ALL_ITEMS) => self.erased_items(&erasure.project),
-            turn => turn.map(ItemId).into_iter().collect(),
+        let named = match erasure.target() {
+            ErasureTarget::EarlierItems => self.erased_items(&erasure.project),
+            _ => erasure.turn.map(ItemId).into_iter().collect(),
         };
         let removed: BTreeSet<_> = named
             .into_iter()

@@ -5,6 +5,7 @@
 //! their real end may still be reported, and turns with an idempotency key for a day, each tenant's
 //! apart (`kept`).
 
+pub mod facts;
 pub mod kept;
 pub mod last_use;
 mod lifecycle;

@@ -123,6 +123,7 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::Items(items::Order::Tag(_)) => "tag-files",
         Command::Audit(audit::Order::Checkpoint { .. }) => "checkpoint",
         Command::Audit(audit::Order::Calls { .. }) => "calls",
+        Command::Audit(audit::Order::DescribedCalls { .. }) => "described-calls",
         Command::Audit(audit::Order::Text(_)) => "audit-text",
         Command::Audit(audit::Order::AddTextKey(_)) => "add-text-key",
         Command::Audit(audit::Order::Hold(_)) => "hold",
@@ -145,6 +146,7 @@ pub(super) fn commands(frames: &mut Frames) {
         .chain(super::erasures::commands())
         .chain(super::histories::commands())
         .chain(super::routes::commands())
+        .chain([super::routes::refusal()])
         .chain(super::objects::commands())
         .chain(super::ageing::commands())
         .chain(item_commands())

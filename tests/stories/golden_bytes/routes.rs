@@ -2,9 +2,11 @@
 
 use izar_common::wire::Tagged;
 use izar_state::access::controls::{Access, Guard};
+use izar_state::audit::{Call, Order};
 use izar_state::base::rows::Row;
 use izar_state::command::Command;
 use izar_state::deployments::routes::Route;
+use izar_state::turns::facts::RequestFacts;
 use izar_state::{State, fixture};
 
 use super::samples::name;
@@ -50,4 +52,25 @@ pub fn rows() -> Vec<Row> {
         .rows()
         .filter(|row| !before.contains(&row.key))
         .collect()
+}
+
+/// A refusal with all facts.
+pub fn refusal() -> Command {
+    let call = Call {
+        turn: izar_common::id::TurnId(7),
+        address: [192, 0, 2, 7].into(),
+        project: Some(name("desk")),
+        key: Some(name("key-1")),
+        request: "POST /v1/responses".into(),
+        status: 400,
+        code: Some("content_filter".into()),
+    };
+    let facts = RequestFacts {
+        provider: Some("far".into()),
+        ..RequestFacts::among("via=mixed sent_to=far.example user=1f guard=names+answers")
+    };
+    Command::Audit(Order::DescribedCalls {
+        calls: vec![(call, Tagged(facts))],
+        omitted: 2,
+    })
 }

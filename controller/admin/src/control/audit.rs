@@ -45,6 +45,12 @@ pub(super) struct Search {
     actor: Option<String>,
     status: Option<String>,
     request: Option<String>,
+    /// Only requests that named this route as their model.
+    route: Option<String>,
+    /// Only requests that were meant for this hosted provider.
+    provider: Option<String>,
+    /// Only requests of projects that had this guard service.
+    guard: Option<String>,
     /// The position of the last record of the previous page; with `after`, the oldest come first.
     before: Option<Position>,
     after: Option<Position>,
@@ -102,16 +108,21 @@ pub(super) async fn search(
     find(&control, query(asked)?, None).await
 }
 
-/// Returns a page of records, with `user` only of that end user's turns.
+/// Returns a page of records, with `user` only of that end user's turns and refusals.
 pub(super) async fn find(
     control: &Control,
-    mut asked: Search,
+    asked: Search,
     user: Option<EndUser>,
 ) -> Result<Json<Page>, Error> {
-    if user.is_some() {
-        let event = asked.event.get_or_insert_with(|| "turn_opened".to_owned());
-        if event != "turn_opened" || asked.status.is_some() || asked.actor.is_some() {
-            return Err(Error::Invalid("only turn_opened records name a user, so user cannot be combined with status, actor or another event".into()));
+    let names = [&asked.route, &asked.provider, &asked.guard];
+    if user.is_some() || names.iter().any(|name| name.is_some()) {
+        let has_facts = matches!(
+            asked.event.as_deref(),
+            None | Some("turn_opened" | "called" | "erased")
+        );
+        // A search by status would miss every turn, because only its end has one.
+        if !has_facts || asked.status.is_some() || asked.actor.is_some() {
+            return Err(Error::Invalid("only turn_opened, called and erased records name a user, route, provider or guard, so these cannot be combined with status, actor or another event".into()));
         }
     }
     let limit = in_range("limit", asked.limit.unwrap_or(PAGE), 1, PAGE_LIMIT)? as usize;
@@ -136,6 +147,9 @@ pub(super) async fn find(
             .transpose()?,
         request: asked.request.as_deref().map(explain::parse).transpose()?,
         user: None,
+        route: asked.route,
+        provider: asked.provider,
+        guard: asked.guard,
     };
     let (disk, indexes) = (
         control.trail(asked.stale).await?,

@@ -90,7 +90,7 @@ impl Visit {
             control
                 .parts
                 .audit
-                .note(key.map(|key| key.tenant.clone()), call);
+                .note(key.map(|key| key.tenant.clone()), call, Default::default());
         }
     }
 }

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use izar_common::clock::Hlc;
 use izar_common::id::TurnId;
 use izar_state::audit::{Error, Frame};
+use izar_state::erasures::ErasureTarget;
 use serde::Deserialize;
 
 /// Names are plain ASCII, so they can be borrowed from the JSON.
@@ -75,6 +76,9 @@ impl<'a> Brief<'a> {
             Some(Opening { turn, project, key }) => (Some(turn), Some(project), Some(key)),
             None => (what.turn, project, what.key),
         };
+        // The record of an erasure has a reserved id there, unless it is about one turn or item.
+        let request =
+            request.filter(|id| matches!(ErasureTarget::of(Some(*id)), ErasureTarget::One(_)));
         let actor = what.act.map(|act| act.actor);
         let key = match actor {
             Some(Cow::Borrowed(name)) => name.strip_prefix("key:"),

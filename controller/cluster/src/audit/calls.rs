@@ -9,9 +9,12 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use izar_common::id::{KeyId, TenantId};
+use izar_common::wire::{Tagged, level};
 use izar_consensus::raft::Raft;
+use izar_state::State;
 use izar_state::audit::{Call, Order};
 use izar_state::command::Command;
+use izar_state::turns::facts::RequestFacts;
 
 /// How often the queue is emptied.
 pub const EVERY: Duration = Duration::from_millis(500);
@@ -27,16 +30,18 @@ pub struct Queue(Mutex<Waiting>);
 
 #[derive(Debug, Default)]
 struct Waiting {
-    /// With their tenants; `None` for a failed attempt to authenticate.
-    calls: Vec<(Option<TenantId>, Call)>,
+    calls: Vec<Noted>,
     held: HashMap<Option<TenantId>, usize>,
     /// How much of [`REFUSALS`] is used, by key and status.
     refusals: HashMap<(KeyId, u16), u32>,
     omitted: u64,
 }
 
+/// A call with its tenant, which is `None` for a failed attempt to authenticate.
+type Noted = (Option<TenantId>, Call, RequestFacts);
+
 impl Waiting {
-    fn push(&mut self, tenant: Option<TenantId>, call: Call) {
+    fn push(&mut self, tenant: Option<TenantId>, call: Call, facts: RequestFacts) {
         let tenant = tenant.filter(|_| call.status != 401);
         if let (Some(_), Some(key), 400..500) = (&tenant, &call.key, call.status) {
             let used = self.refusals.entry((key.clone(), call.status)).or_default();
@@ -46,10 +51,10 @@ impl Waiting {
             }
             *used += 1;
         }
-        self.queue(tenant, call);
+        self.queue(tenant, call, facts);
     }
 
-    fn queue(&mut self, tenant: Option<TenantId>, call: Call) {
+    fn queue(&mut self, tenant: Option<TenantId>, call: Call, facts: RequestFacts) {
         let free = WAITING - self.calls.len();
         let share = if tenant.is_some() {
             free
@@ -59,14 +64,14 @@ impl Waiting {
         let held = self.held.entry(tenant.clone()).or_default();
         if *held < share {
             *held += 1;
-            self.calls.push((tenant, call));
+            self.calls.push((tenant, call, facts));
         } else {
             self.omitted += 1;
         }
     }
 
     /// Empties the queue. Returns the calls, and how many were omitted.
-    fn take(&mut self) -> (Vec<(Option<TenantId>, Call)>, u64) {
+    fn take(&mut self) -> (Vec<Noted>, u64) {
         self.held.clear();
         self.refusals.retain(|_, used| {
             *used -= 1;
@@ -80,8 +85,8 @@ impl Waiting {
 }
 
 impl Queue {
-    pub fn push(&self, tenant: Option<TenantId>, call: Call) {
-        self.waiting().push(tenant, call);
+    pub fn push(&self, tenant: Option<TenantId>, call: Call, facts: RequestFacts) {
+        self.waiting().push(tenant, call, facts);
     }
 
     /// If the quorum is lost meanwhile, the calls wait again, and may be recorded twice.
@@ -90,15 +95,24 @@ impl Queue {
         if calls.is_empty() && omitted == 0 {
             return;
         }
-        let order = Order::Calls {
-            calls: calls.iter().map(|(_, call)| call.clone()).collect(),
-            omitted,
+        let copies = calls.iter().cloned();
+        let order = match raft.state().read(State::usable_level) >= level::FOURTH {
+            true => Order::DescribedCalls {
+                calls: copies
+                    .map(|(_, call, facts)| (call, Tagged(facts)))
+                    .collect(),
+                omitted,
+            },
+            false => Order::Calls {
+                calls: copies.map(|(_, call, _)| call).collect(),
+                omitted,
+            },
         };
         if raft.propose(Command::Audit(order)).await.is_err() {
             let mut waiting = self.waiting();
             waiting.omitted += omitted;
-            for (tenant, call) in calls {
-                waiting.queue(tenant, call);
+            for (tenant, call, facts) in calls {
+                waiting.queue(tenant, call, facts);
             }
         }
     }
@@ -127,7 +141,8 @@ mod tests {
             code: None,
         };
         let before = waiting.calls.len();
-        (0..count).for_each(|_| waiting.push(Some(name(tenant)), call.clone()));
+        (0..count)
+            .for_each(|_| waiting.push(Some(name(tenant)), call.clone(), RequestFacts::default()));
         waiting.calls.len() - before
     }
 

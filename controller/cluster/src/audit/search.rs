@@ -1,5 +1,5 @@
-//! Finds records of both sites by time, key, administrator, end user, project, status, event or request id.
-//! Blocks on the disk.
+//! Finds records of both sites by time, key, administrator, end user, project, route, provider, guard, status,
+//! event or request id. Blocks on the disk.
 
 use std::ops::ControlFlow;
 use std::str::FromStr;
@@ -9,9 +9,10 @@ use izar_admin_types::audit::{Entry, Page};
 use izar_common::id::TurnId;
 use izar_consensus::store::Reader;
 use izar_state::audit::{self, Event, Frame, Position, Record};
+use izar_state::erasures::{ErasureTarget, Extent};
 use izar_state::filter::Hit;
 use izar_state::turns::Outcome;
-use izar_state::turns::user::UserDigest;
+use izar_state::turns::facts::RequestFacts;
 use serde_json::Value;
 
 use super::brief::Brief;
@@ -35,8 +36,11 @@ pub struct Query {
     pub actor: Option<String>,
     pub status: Option<Status>,
     pub request: Option<TurnId>,
-    /// Only the `turn_opened` records of this end user.
+    /// These four match `turn_opened` and `called` records. With `event`, the first also finds a user's erasures.
     pub user: Option<Sought>,
+    pub route: Option<String>,
+    pub provider: Option<String>,
+    pub guard: Option<String>,
 }
 
 /// An HTTP status such as `429`, or a class such as `4xx`.
@@ -103,8 +107,7 @@ pub(super) fn scan(
             for frame in start.order(frames.with_context(damaged)?) {
                 let position = at(range.start + frame.end());
                 if start.reaches(position, position)
-                    && query.matches(&Brief::of(&frame).with_context(damaged)?)
-                    && query.has_user(&frame).with_context(damaged)?
+                    && query.selects(&frame).with_context(damaged)?
                     && visit(position, &frame)?.is_break()
                 {
                     return Ok(trail.end());
@@ -134,6 +137,22 @@ impl Start {
 }
 
 impl Query {
+    fn selects(&self, frame: &Frame<'_>) -> Result<bool, audit::Error> {
+        let brief = Brief::of(frame)?;
+        if !self.matches(&brief) {
+            return Ok(false);
+        }
+        let names = [&self.route, &self.provider, &self.guard];
+        if self.user.is_none() && names.iter().all(|name| name.is_none()) {
+            return Ok(true);
+        }
+        let is_candidate = self.event.is_some() || matches!(brief.event, "turn_opened" | "called");
+        Ok(
+            is_candidate
+                && self.has_facts(&frame.record()?.what, brief.project.unwrap_or_default()),
+        )
+    }
+
     fn matches(&self, brief: &Brief<'_>) -> bool {
         let is = |wanted: &Option<String>, name| wanted.is_none() || wanted.as_deref() == name;
         is(&self.site, Some(brief.site))
@@ -146,16 +165,22 @@ impl Query {
             && (self.request.is_none() || self.request == brief.request)
     }
 
-    fn has_user(&self, frame: &Frame<'_>) -> Result<bool, audit::Error> {
-        let Some(sought) = &self.user else {
-            return Ok(true);
+    fn has_facts(&self, event: &Event, project: &str) -> bool {
+        let facts = facts(event);
+        let is =
+            |wanted: &Option<String>, name: &Option<String>| wanted.is_none() || wanted == name;
+        let is_user = |sought: &Sought| {
+            let tenant = match event {
+                Event::TurnOpened { opening } => Some(&opening.tenant),
+                _ => sought.tenant_of(project),
+            };
+            let named = tenant.zip(facts.user);
+            named.is_some_and(|(tenant, user)| sought.digests(tenant, project).contains(&user))
         };
-        let Event::TurnOpened { opening } = frame.record()?.what else {
-            return Ok(false);
-        };
-        let digests = || sought.digests(&opening.tenant, opening.project.as_str());
-        let user = UserDigest::among(&opening.details.parameters);
-        Ok(user.is_some_and(|user| digests().contains(&user)))
+        is(&self.route, &facts.route)
+            && is(&self.provider, &facts.provider)
+            && is(&self.guard, &facts.guard)
+            && self.user.as_ref().is_none_or(is_user)
     }
 
     fn has_actor(&self, actor: Option<&str>) -> bool {
@@ -197,10 +222,17 @@ pub(super) fn entry(position: Position, frame: &Frame<'_>) -> anyhow::Result<Ent
     let (brief, Record { seq, what, .. }) = (Brief::of(frame)?, frame.record()?);
     let address = match &what {
         Event::TurnOpened { opening } => opening.details.address,
-        Event::Called(call) => Some(call.address),
+        Event::Called { call, .. } => Some(call.address),
         Event::Administered { act } => act.address,
         _ => None,
     };
+    let RequestFacts {
+        user,
+        route,
+        provider,
+        sent_to,
+        guard,
+    } = facts(&what);
     Ok(Entry {
         position,
         at_ms: brief.ms,
@@ -212,9 +244,30 @@ pub(super) fn entry(position: Position, frame: &Frame<'_>) -> anyhow::Result<Ent
         key: brief.key.map(str::to_owned),
         address,
         status: brief.status,
+        user: user.map(|digest| digest.to_string()),
+        route,
+        provider,
+        sent_to,
+        guard,
         summary: format!("{:.200}", summary(&what)).replace(char::is_control, " "),
         record: serde_json::from_slice(frame.payload())?,
     })
+}
+
+fn facts(event: &Event) -> RequestFacts {
+    if let Event::Erased { turn, .. } = event
+        && let ErasureTarget::User(user) = ErasureTarget::of(*turn)
+    {
+        return RequestFacts {
+            user: Some(user),
+            ..RequestFacts::default()
+        };
+    }
+    match event {
+        Event::TurnOpened { opening } => opening.facts(),
+        Event::Called { facts, .. } => RequestFacts::clone(facts),
+        _ => RequestFacts::default(),
+    }
 }
 
 fn summary(event: &Event) -> String {
@@ -241,13 +294,28 @@ fn summary(event: &Event) -> String {
             Outcome::Failed { reason, .. } => format!("failed: {reason}"),
             Outcome::Abandoned => "abandoned: its controller failed".to_owned(),
         },
-        Event::Called(call) => match &call.code {
+        Event::Called { call, .. } => match &call.code {
             Some(code) => format!("{}: {code}", call.request),
             None => call.request.clone(),
         },
         Event::Administered { act } => {
             let refused = act.refused.as_ref().map_or("", |_| " (refused)");
             format!("{}: {}{refused}", act.call.actor, act.call.request)
+        }
+        Event::Erased {
+            project,
+            turn,
+            count,
+        } => {
+            let target = match ErasureTarget::of(*turn) {
+                ErasureTarget::One(id) => format!("turn {id}"),
+                ErasureTarget::User(user) => format!("end user {user}"),
+                ErasureTarget::EarlierConversations
+                | ErasureTarget::Wipe(Extent::Conversations) => "all conversations".to_owned(),
+                ErasureTarget::EarlierItems => "all items".to_owned(),
+                ErasureTarget::Wipe(Extent::Project | Extent::Tenant) => "all data".to_owned(),
+            };
+            format!("project {project}, {target}, count {count}")
         }
         Event::Checkpoint(signed) => {
             format!(

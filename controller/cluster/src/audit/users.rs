@@ -3,11 +3,12 @@
 //! A digest differs between projects, and between master keys. The keys of earlier digests are carried over
 //! (`signers`), so a name still finds all of them.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
 use izar_common::blob;
-use izar_common::id::{Hash, TenantId};
+use izar_common::id::{Hash, ProjectId, TenantId};
 use izar_common::seal::DataKey;
 use izar_common::seal::audit::AuditKey;
 use izar_state::turns::user::UserDigest;
@@ -27,6 +28,8 @@ pub struct EndUser(pub [u8; 32]);
 pub struct Sought {
     user: EndUser,
     keys: Vec<DataKey>,
+    /// For the records that name only a project.
+    tenants: BTreeMap<ProjectId, TenantId>,
 }
 
 impl Audit {
@@ -39,11 +42,24 @@ impl Audit {
     pub fn seek(&self, user: EndUser) -> Sought {
         let others = self.other_keys().into_values().map(|(_, key)| key);
         let keys = others.chain([self.key().digest_key()]).collect();
-        Sought { user, keys }
+        let config = self.0.raft.config().borrow().clone();
+        let projects = config.projects.values();
+        let tenants = projects
+            .map(|it| (it.id.clone(), it.tenant.clone()))
+            .collect();
+        Sought {
+            user,
+            keys,
+            tenants,
+        }
     }
 }
 
 impl Sought {
+    pub(super) fn tenant_of(&self, project: &str) -> Option<&TenantId> {
+        self.tenants.get(project)
+    }
+
     /// All digests that the user can have in a project.
     pub fn digests(&self, tenant: &TenantId, project: &str) -> Vec<UserDigest> {
         let hash = self.user.within(project);

@@ -5,6 +5,7 @@
 //! A handler need not check its key again: it runs after this controller has caught up, and the state
 //! checks whatever it proposes. Only routes that open a turn skip the first, because their commit does it.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -171,7 +172,8 @@ impl Endpoint {
         let answered = match self.take_in(&gateway, &mut ctx, &mut visit, request).await {
             Ok(taken) => {
                 limited = taken.caller.has_quota().then(|| taken.caller.clone());
-                self.handle_on_behalf(&gateway, taken).await
+                let handler = pin!(self.handle_on_behalf(&gateway, taken));
+                visit.watch(handler).await
             }
             Err(error) => Err(gateway.keys.doubt_wrong_key(error)),
         };
@@ -182,7 +184,7 @@ impl Endpoint {
         if let Some(caller) = limited {
             headers::write_quotas(&gateway.quotas, &caller, response.headers_mut());
         }
-        visit.end(&gateway.turns, &gateway.audit, &mut response);
+        visit.end(&gateway, &mut response);
         response
     }
 
@@ -234,6 +236,7 @@ impl Endpoint {
         let (class, deadline_ms) = (caller.project.class, caller.project.deadline_ms);
         ctx.urgency = urgency::read(&head.headers, class, deadline_ms, ctx.at)?;
         ctx.user = gateway.header_user(&head.headers)?;
+        visit.name_user(ctx.user);
         let event_ids = event_ids(&head.headers, false)?;
 
         let permit = wait_for_intake(gateway, &caller, ctx).await?;

@@ -76,6 +76,7 @@ pub(super) async fn answer_again(
     // The received body's memory stays reserved until the end: the answer may repeat parts of it.
     let read = || at_length(received.len(), || parse(&received));
     let asked = read()?;
+    crate::visit::note_body(asked.user, &asked.inputs.model);
     let ctx = ctx.or_user(asked.user);
     let first_model = earlier.as_ref().map(|turn| &turn.opening.deployment);
     let targets = gateway

@@ -14,7 +14,6 @@ use izar_state::command::{Command, Rejection, Reply};
 use izar_state::conversations::Link;
 use izar_state::sites::Replication;
 use izar_state::turns::quota::Exceeded;
-use izar_state::turns::user::UserDigest;
 use izar_state::turns::{Details, Opening, Outcome, Terms, Turn};
 use tokio::time::Instant;
 
@@ -252,7 +251,7 @@ fn parameters(inference: &Inference, request: &Admitted) -> String {
     // A turn that moves to this site keeps its user, even if it is resumed without the header.
     let recorded = request.claim.turn().and_then(|id| {
         let state = inference.raft.state();
-        state.read(|state| UserDigest::among(&state.turn(&id)?.opening.details.parameters))
+        state.read(|state| state.turn(&id)?.opening.facts().user)
     });
     if let Some(user) =
         recorded.or_else(|| inference.user_digest(&request.caller, request.ctx.user))

@@ -9,12 +9,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use izar_common::chat::{Finish, Message, Usage};
-use izar_common::id::{ContextId, DeploymentId, Hash, TurnId};
+use izar_common::id::{ContextId, DeploymentId, TurnId};
 use izar_common::tasks;
 use izar_common::wire::level;
 use izar_state::base::text::TextId;
 use izar_state::command::{Command, Reply};
 use izar_state::conversations::{Exchange, Link};
+use izar_state::turns::facts::NO_REVISION;
 use izar_state::turns::{Details, Opening, Outcome, Terms};
 use serde::{Deserialize, Serialize};
 
@@ -208,7 +209,7 @@ impl Inference {
             project: caller.key.project.clone(),
             key: caller.key.id.clone(),
             deployment: DeploymentId::new(NO_MODEL).expect("it is a valid name"),
-            revision: Hash([0; 32]),
+            revision: NO_REVISION,
             prompt_tokens: 0,
             max_tokens: 0,
             stream: false,

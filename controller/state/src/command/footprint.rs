@@ -144,6 +144,7 @@ fn of_audit(order: &audit::Order) -> Footprint<'_> {
         audit::Order::Text(_) => NOTHING,
         audit::Order::Checkpoint { .. }
         | audit::Order::Calls { .. }
+        | audit::Order::DescribedCalls { .. }
         | audit::Order::Forwarded(..)
         | audit::Order::NoteModelKey { .. } => NOTHING,
     }

@@ -91,7 +91,7 @@ impl State {
     pub(super) fn sources_with_user(&self, opening: &Opening) -> Vec<ItemId> {
         let mut sources = opening.details.sources.clone();
         if self.level() >= level::THIRD
-            && let Some(user) = UserDigest::among(&opening.details.parameters)
+            && let Some(user) = opening.facts().user
         {
             let erasure = self.user_erasure(&opening.project, user);
             sources.extend(erasure.map(|erasure| Cited::Version(erasure.at_ms).id()));

@@ -64,13 +64,6 @@ impl Cited {
     }
 }
 
-impl Erasure {
-    /// The end user whom it erases, if any.
-    pub(crate) fn user(&self) -> Option<UserDigest> {
-        Cited::of(ItemId(self.turn?)).user()
-    }
-}
-
 impl State {
     /// The latest erasure of a user.
     pub(crate) fn user_erasure(&self, project: &ProjectId, user: UserDigest) -> Option<Erasure> {

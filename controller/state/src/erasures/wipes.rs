@@ -10,16 +10,15 @@
 //! each wipe, and is never compared with the time of any stored data.
 
 use izar_common::id::{ProjectId, TenantId};
-use izar_common::wire::level;
 
-use super::{ALL_ITEMS, Erasure};
+use super::{Erasure, ErasureTarget};
 use crate::State;
 use crate::bulk::Key;
 
 /// What a wipe erases. The value is the upper half of its id, which no clock reaches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u64)]
-pub(crate) enum Extent {
+pub enum Extent {
     /// A project's conversations, background requests and audited texts.
     Conversations = 0xffff_ffff_ffff_0001,
     /// These and the items, in all of a tenant's projects. The record has the tenant's name as its project.
@@ -29,19 +28,6 @@ pub(crate) enum Extent {
 }
 
 impl Erasure {
-    /// Whether it erases one turn or item, and not a whole project, tenant or end user.
-    pub fn names_one_id(&self) -> bool {
-        self.turn.is_some_and(|id| id != ALL_ITEMS) && !self.is_wipe() && self.user().is_none()
-    }
-
-    /// The feature level that knows its meaning.
-    pub fn level(&self) -> u16 {
-        match self.is_wipe() || self.user().is_some() {
-            true => level::THIRD,
-            false => level::FIRST,
-        }
-    }
-
     pub(crate) fn is_wipe(&self) -> bool {
         self.extent().is_some()
     }
@@ -51,10 +37,10 @@ impl Erasure {
     }
 
     pub(crate) fn extent(&self) -> Option<Extent> {
-        let upper_half = (self.turn?.0 >> 64) as u64;
-        [Extent::Conversations, Extent::Tenant, Extent::Project]
-            .into_iter()
-            .find(|extent| *extent as u64 == upper_half)
+        match self.target() {
+            ErasureTarget::Wipe(extent) => Some(extent),
+            _ => None,
+        }
     }
 
     /// Whether this erasure of a whole project or tenant is about a project's conversations.

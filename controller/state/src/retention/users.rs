@@ -53,7 +53,7 @@ impl State {
             .filter(|turn| !turn.is_finished())
             .map(|turn| &turn.opening)
             .filter(|opening| opening.project == *project && opening.terms.link.is_some())
-            .filter(|opening| UserDigest::among(&opening.details.parameters) == Some(user))
+            .filter(|opening| opening.facts().user == Some(user))
             .map(|opening| opening.turn)
             .chain(self.backgrounds_of_user(project, &[user]))
             .collect();

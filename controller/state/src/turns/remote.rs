@@ -80,7 +80,9 @@ impl State {
     /// Repeats what a record says about a turn, or about the use of a key.
     pub(crate) fn follow_partner_turn(&mut self, step: &mut Step, record: Record) {
         match record.what {
-            Event::Called(call) => self.note_call(step, call.key.as_ref(), call.status, record.at),
+            Event::Called { call, .. } => {
+                self.note_call(step, call.key.as_ref(), call.status, record.at)
+            }
             Event::Administered { act } if act.refused.is_none() => {
                 if let Some(Ok(key)) = act.call.actor.strip_prefix("key:").map(KeyId::new) {
                     self.note_use(step, &key, record.at);

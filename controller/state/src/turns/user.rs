@@ -7,17 +7,15 @@ use std::fmt;
 use izar_common::id::Hash;
 use serde::{Deserialize, Serialize};
 
-const PARAMETER: &str = "user=";
+pub(super) const PARAMETER: &str = "user=";
 
 /// An end user of one project, under one master key. With two more bytes, it is as long as an id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserDigest(pub [u8; 14]);
 
 impl UserDigest {
-    /// Finds it in `Details::parameters`.
-    pub fn among(parameters: &str) -> Option<Self> {
-        let mut pairs = parameters.split(' ');
-        let digits = pairs.find_map(|pair| pair.strip_prefix(PARAMETER))?;
+    /// Reads its hexadecimal form.
+    pub(super) fn parse(digits: &str) -> Option<Self> {
         u128::from_str_radix(digits, 16).ok().map(Self::from_bits)
     }
 
@@ -49,5 +47,24 @@ impl From<Hash> for UserDigest {
 impl fmt::Display for UserDigest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:028x}", self.bits())
+    }
+}
+
+/// Serializes an optional digest in hexadecimal, as the records of turns have it.
+pub(super) mod as_text {
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::UserDigest;
+
+    pub fn serialize<S: Serializer>(user: &Option<UserDigest>, to: S) -> Result<S::Ok, S::Error> {
+        user.map(|user| user.to_string()).serialize(to)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<UserDigest>, D::Error> {
+        let parse = |digits: String| {
+            UserDigest::parse(&digits).ok_or_else(|| D::Error::custom("not a user's digest"))
+        };
+        Option::<String>::deserialize(from)?.map(parse).transpose()
     }
 }

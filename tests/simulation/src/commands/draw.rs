@@ -28,6 +28,7 @@ use izar_state::fixture::{self, name};
 use izar_state::items::objects::{self, Queue, SpaceId};
 use izar_state::items::{self, Class, Item, Kind, Part};
 use izar_state::sites::{self, Drill, Fault, Life};
+use izar_state::turns::facts::RequestFacts;
 use izar_state::turns::quota::{Exceeded, Request};
 use izar_state::turns::release::Release;
 use izar_state::turns::user::UserDigest;
@@ -772,9 +773,20 @@ impl Draw {
             status: 401,
             code: None,
         };
-        one(Command::Audit(audit::Order::Calls {
-            calls: vec![call],
-            omitted: random_range(0..2),
+        let facts = RequestFacts {
+            user: Some(UserDigest(random())),
+            ..RequestFacts::default()
+        };
+        let omitted = random_range(0..2);
+        one(Command::Audit(match random() {
+            true => audit::Order::Calls {
+                calls: vec![call],
+                omitted,
+            },
+            false => audit::Order::DescribedCalls {
+                calls: vec![(call, Tagged(facts))],
+                omitted,
+            },
         }))
     }
 
