@@ -178,8 +178,10 @@ impl World {
             );
         }
 
-        // A wrong clock can expire a conversation at one site. Nothing else may need a repair.
-        self.check_equal(!self.has_wrong_clocks)?;
+        // A wrong clock can expire a conversation at one site. So can time, while a branch of it is on its way to
+        // the other site, which has kept it alive. Nothing else may need a repair.
+        let may_need_repair = self.has_wrong_clocks || self.differ_in_expired_turns();
+        self.check_equal(!may_need_repair)?;
         for at in 0..2 {
             let horizon = Horizon {
                 expires_ms: self.now_ms,
@@ -191,7 +193,7 @@ impl World {
                 .map(|site| site.state.shared_digest(horizon));
             let differences = ours.differences(&theirs);
             ensure!(
-                differences.is_empty() || self.has_wrong_clocks,
+                differences.is_empty() || may_need_repair,
                 "equal rows have different digests"
             );
             self.order(
@@ -201,6 +203,27 @@ impl World {
             self.settle()?;
         }
         self.check_equal(true)
+    }
+
+    /// Whether the sites lack some of each other's rows, and all are turns that they had until these expired.
+    fn differ_in_expired_turns(&self) -> bool {
+        let rows = self
+            .sites
+            .each_ref()
+            .map(|site| self.living_rows(site, true));
+        let mut have_expired = Vec::new();
+        for (at, site) in self.sites.iter().enumerate() {
+            let lacking = rows[1 - at]
+                .keys()
+                .filter(|name| !rows[at].contains_key(*name));
+            have_expired.extend(lacking.map(|name| match name {
+                Name::Exchange(.., turn) => {
+                    site.disk.former_texts.contains(&TextId::exchange(*turn))
+                }
+                _ => false,
+            }));
+        }
+        !have_expired.is_empty() && !have_expired.contains(&false)
     }
 
     fn check_equal(&self, with_brief: bool) -> Result<()> {

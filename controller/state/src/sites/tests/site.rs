@@ -37,6 +37,8 @@ pub struct Disk {
     /// The frames in its envelopes.
     pub copies: BTreeMap<Life, Vec<u8>>,
     pub texts: BTreeSet<TextId>,
+    /// Those that were erased, or have expired.
+    pub former_texts: BTreeSet<TextId>,
 }
 
 impl Site {
@@ -83,7 +85,10 @@ impl Site {
         for change in applied.texts {
             match change {
                 TextChange::Put(text) => self.disk.texts.insert(text.id),
-                TextChange::Erase(id) => self.disk.texts.remove(&id),
+                TextChange::Erase(id) => {
+                    self.disk.former_texts.insert(id);
+                    self.disk.texts.remove(&id)
+                }
                 TextChange::Expect(..) => false,
             };
         }
