@@ -19,6 +19,8 @@ pub const DEPTH: u32 = 8;
 const ESCAPE_BYTES: usize = 4 << 10;
 /// Each layer of JSON doubles the backslashes, so this many are too deep.
 const BACKSLASHES: u32 = 2 << DEPTH;
+/// How quoted-printable mail wraps a line, also within JSON. It may do so between a character's bytes.
+const SOFT_BREAKS: [&str; 4] = ["=\n", "=\r\n", r"=\n", r"=\r\n"];
 
 /// A text cannot be checked, because it cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -134,6 +136,8 @@ impl Decoder<'_> {
     /// Completes the character whose first unit ends at `end`.
     fn character(&self, first: Unit, mut end: usize) -> Option<(char, usize)> {
         let mut next = || {
+            let wrap = SOFT_BREAKS.into_iter().find(|one| self.view.has(end, one));
+            end += wrap.map_or(0, str::len);
             let read = is_mark(self.view.at(end)).then(|| self.unit(end, DEPTH + 1, false))?;
             end = read.end;
             Some(read.unit)

@@ -90,6 +90,21 @@ fn what_only_looks_like_an_escape_hides_nothing() {
 }
 
 #[test]
+fn mail_may_wrap_a_line_inside_a_character() {
+    let list = list(NAMES);
+    for wrap in ["=\n", "=\r\n", r"=\n", r"=\r\n"] {
+        for at in [3, 6, 12, 15] {
+            let mut text = "=E5=A4=9C=E8=8E=BA".to_owned();
+            text.insert_str(at, wrap);
+            assert_eq!(decode(&text), "夜莺", "{text}");
+            let pieces: Vec<_> = text.split_inclusive(|_: char| true).collect();
+            let (_, findings) = stream(&list, Syntax::Plain, &pieces);
+            assert_eq!(findings.counts[&0], 1, "{text}");
+        }
+    }
+}
+
+#[test]
 fn one_layer_beyond_the_limit_is_refused() {
     for (first, mark, escaped) in [
         (r"\u591c", "\\", r"\\"),
