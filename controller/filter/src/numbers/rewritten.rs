@@ -12,6 +12,7 @@ const BORDERS: [&str; 4] = ["; ", " | ", "|", "\t"];
 pub fn at(view: &View<'_>, start: usize, is_wanted: &impl Fn(NumberKind) -> bool) -> Option<Found> {
     match view.at(start + 1) {
         b'.' => with_exponent(view, start, is_wanted),
+        b',' | b';' if view.at(start + 2) != b' ' => in_csv(view, start, is_wanted),
         _ => in_boxes(view, start, is_wanted),
     }
 }
@@ -84,6 +85,28 @@ fn in_boxes(
     });
     let kind = kind_of(&digits, is_wanted).filter(|_| !is_in_row)?;
     Some((kind, start..start + step * (digits.len() - 1) + 1))
+}
+
+/// Boxes in CSV, which a message carries as it is. Lists of figures look the same, so only an identity number
+/// counts, and only where a row of single digits begins that is no array.
+fn in_csv(view: &View<'_>, start: usize, is_wanted: &impl Fn(NumberKind) -> bool) -> Option<Found> {
+    let (kind, border, last) = (NumberKind::Identity, view.at(start + 1), start + 2 * 17);
+    let is_box = |place: usize| {
+        view.at(place).is_ascii_digit()
+            && view.at(place + 1) == border
+            && !view.before(place).is_ascii_digit()
+    };
+    let is_in_row = view.before(start) == b'[' || start > 1 && is_box(start - 2);
+    if !is_wanted(kind) || is_in_row || !(start..last).step_by(2).all(is_box) {
+        return None;
+    }
+    let ends = matches!(view.at(last), b'0'..=b'9' | b'x' | b'X')
+        && !view.at(last + 1).is_ascii_alphanumeric();
+    let digits: Vec<u8> = (start..=last)
+        .step_by(2)
+        .map(|place| view.at(place).to_ascii_lowercase())
+        .collect();
+    (ends && kind.accepts(&digits)).then_some((kind, start..last + 1))
 }
 
 fn kind_of(digits: &[u8], is_wanted: &impl Fn(NumberKind) -> bool) -> Option<NumberKind> {

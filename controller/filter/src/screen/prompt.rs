@@ -123,7 +123,7 @@ fn whole_number(text: &str, number: &Number, table: &mut Pseudonyms) -> Edit {
     // Line breaks, boxes and exponents are of no use to a tool.
     let is_layout = |c: char| {
         c.is_control()
-            || "\"\\;|\u{fffd}".contains(c)
+            || "\"\\,;|\u{fffd}".contains(c)
             || number.kind != NumberKind::Email && "eE".contains(c)
     };
     let spelling: &str = match written.len() > SPELLING_BYTES || written.contains(is_layout) {
