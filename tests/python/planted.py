@@ -6,11 +6,16 @@ import io
 import json
 import random
 import re
+import struct
+import subprocess
+import tempfile
 import zipfile
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote, unquote
 
+from cluster import ROOT
 from test_reader_limits import ofd, pdf
 
 Json = dict[str, Any]
@@ -53,6 +58,32 @@ def package(folder: str, main: str, xml: str, **parts: str) -> bytes:
         for name, content in {main: xml, f"_rels/{main}.rels": links, **parts}.items():
             archive.writestr(f"{folder}/{name}", f"<root xmlns:r='links'>{content}</root>")
     return file.getvalue()
+
+
+def outlook(body: str) -> bytes:
+    """The fuzzer's message with another body, which must fit the old one's sector of 64 bytes."""
+    file = bytearray((ROOT / "tests/fuzz/corpus/text/seed-outlook").read_bytes().partition(b"\n")[2])
+    entry = file.index("__substg1.0_1000001E".encode("utf-16-le"))
+    struct.pack_into("64s", file, file.index(b"5 mg"), body.encode("ascii"))
+    struct.pack_into("<Q", file, entry + 120, len(body))
+    return bytes(file)
+
+
+def converted(data: bytes, source: str, ending: str) -> bytes:
+    """A file as LibreOffice saves it in another format."""
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, f"a.{source}").write_bytes(data)
+        office = ["soffice", f"-env:UserInstallation={Path(folder).as_uri()}/profile", "--headless"]
+        subprocess.run([*office, "--convert-to", ending, f"a.{source}"], cwd=folder, check=True, capture_output=True)
+        return Path(folder, f"a.{ending}").read_bytes()
+
+
+def attached(files: dict[str, bytes]) -> Json:
+    parts = [
+        {"type": "file", "file": {"filename": f"a.{ending}", "file_data": base64.b64encode(data).decode()}}
+        for ending, data in files.items()
+    ]
+    return {"messages": [{"role": "user", "content": parts}]}
 
 
 class Planter:
@@ -169,9 +200,20 @@ class Planter:
             "pptx": package("ppt", "presentation.xml", "<sldIdLst><sldId r:id='slide'/></sldIdLst>", slide=slide),
             "pdf": pdf(f"BT /F 10 Tf 70 700 Td (Patient {self.value(True)}) Tj ET"),
             "ofd": ofd(f"<TextObject Boundary='20 20 150 5' Size='4'>{code}</TextObject>"),
+            "msg": outlook(f"Patient {self.value(True)}"),
         }
-        parts = [
-            {"type": "file", "file": {"filename": f"a.{ending}", "file_data": base64.b64encode(data).decode()}}
-            for ending, data in files.items()
-        ]
-        return {"messages": [{"role": "user", "content": parts}]}
+        return attached(files)
+
+    def office(self) -> Json:
+        """The formats that need LibreOffice."""
+
+        def rtf() -> bytes:
+            letters = "".join(f"\\u{unit}?" for (unit,) in struct.iter_unpack("<h", self.text().encode("utf-16-le")))
+            return rf"{{\rtf1 {letters}}}".encode()
+
+        files = {"rtf": rtf()}
+        for ending in ("doc", "odt"):
+            files[ending] = converted(rtf(), "rtf", ending)
+        for ending in ("xls", "ods"):
+            files[ending] = converted(f"who,bed\nPatient {self.value(True)},7".encode(), "csv", ending)
+        return attached(files)

@@ -4,7 +4,9 @@ import json
 import os
 import random
 import re
+import shutil
 import subprocess
+import unittest
 from urllib.parse import quote
 
 import hosted
@@ -152,6 +154,16 @@ class Gate(routes.Hosting):
         for _, values, _ in self.planted(draw, 2):
             seen = readable(self.guard.checks[-1])
             self.assertEqual({value for value in values if value in seen}, values & set(NAMES))
+
+    @unittest.skipUnless(shutil.which("soffice"), "LibreOffice is not installed")
+    def test_no_value_in_the_formats_of_libreoffice_leaves_and_each_comes_back(self):
+        planter = Planter(random.Random(SEED))
+        self.provider.script = lambda body: hosted.says("|".join(re.findall(PLACEHOLDER, readable(body))))
+        self.set_list("\n".join([f"[personal] pseudonymize {KINDS}", *NAMES]))
+        answer = self.post(PATHS["documents"], {"model": "far", **planter.office()})
+        sent = readable(self.sent())
+        self.assertEqual([value for value in planter.values if value in sent], [], sent)
+        self.assertEqual(set(answer.json()["choices"][0]["message"]["content"].split("|")), planter.values)
 
     def test_each_of_twelve_patients_is_found_by_a_masked_number(self):
         numbers = [identity(f"110101199003{day:02}{day * 77:03}") for day in range(1, 13)]
