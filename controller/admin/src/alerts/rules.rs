@@ -285,8 +285,12 @@ fn erring_worker(facts: &Facts<'_>, _: f64, found: &mut Findings) {
 }
 
 fn crashing_request(facts: &Facts<'_>, _: f64, found: &mut Findings) {
+    let mut crashed: BTreeMap<_, Vec<&str>> = BTreeMap::new();
     for (key, deployment) in facts.snapshot.fleet.suspects.refused() {
-        found.add(key, deployment.as_str());
+        crashed.entry(key).or_default().push(deployment.as_str());
+    }
+    for (key, deployments) in crashed {
+        found.add(key, deployments.join(", "));
     }
 }
 

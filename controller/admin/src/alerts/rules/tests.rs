@@ -270,6 +270,33 @@ fn planned_absences_and_stray_errors_raise_no_alert() {
 }
 
 #[test]
+fn a_key_is_named_with_every_deployment_that_it_has_crashed() {
+    let mut snapshot = Snapshot::default();
+    for (number, deployment) in [(1, "m"), (2, "m"), (3, "spare")] {
+        let mut crash = fixture::crash(number, &[(7, Default::default())]);
+        crash.deployment = deployment.parse().unwrap();
+        snapshot.fleet.crashed(&"a1".parse().unwrap(), crash);
+    }
+    let facts = Facts {
+        now_ms: NOW_MS,
+        site: &"east".parse().unwrap(),
+        node: &"c1".parse().unwrap(),
+        has_leader: true,
+        snapshot: &snapshot,
+        traffic: None,
+        config: &Config::default(),
+        partner: None,
+        conflicts: &[],
+        last_backup_ms: None,
+        quotas: &[],
+        known: &Alerts::default(),
+    };
+    let mut found = Findings::default();
+    crashing_request(&facts, 0.0, &mut found);
+    assert_eq!(found.holds["key7"], "m, spare");
+}
+
+#[test]
 fn each_rule_has_a_twin_for_prometheus() {
     let file = include_str!("../../../../../ansible/roles/monitoring/files/alerts.yml");
     for rule in RULES.iter() {
