@@ -93,6 +93,19 @@ class BadRequests(Sick):
         self.api = self.openai(self.stranger())
         self.ask(prompt)
 
+    def test_equal_lines_of_a_batch_spare_a_replica(self):
+        self.start_model(3)
+        prompts = [fresh(LATE_CRASH)] * 6 + [fresh() for _ in range(6)]
+        url = "/v1/completions"
+        bodies = ({"model": "m", "prompt": prompt, "max_tokens": 200} for prompt in prompts)
+        lines = ({"custom_id": str(at), "method": "POST", "url": url, "body": body} for at, body in enumerate(bodies))
+        file = self.api.files.create(file=("a.jsonl", "\n".join(map(json.dumps, lines)).encode()), purpose="batch")
+        batch = self.api.batches.create(input_file_id=file.id, endpoint=url, completion_window="24h")
+        until(lambda: self.api.batches.retrieve(batch.id).status == "completed", 120)
+        counts = self.api.batches.retrieve(batch.id).request_counts
+        self.assertEqual((counts.completed, counts.failed, self.count("crash")), (6, 6, 3))
+        self.assertIn(0, [self.count("crash", name) for name in self.agents])
+
     def test_a_stream_outlives_any_number_of_kills(self):
         self.start_model(2)
         prompt, text = fresh(), ""

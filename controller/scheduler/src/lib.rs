@@ -8,6 +8,7 @@
 #![forbid(unsafe_code)]
 
 pub mod cards;
+pub mod copies;
 pub mod disks;
 pub mod fixture;
 pub mod fleet;

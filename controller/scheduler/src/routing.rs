@@ -76,7 +76,7 @@ pub struct Requirements<'a> {
     pub avoid: &'a [WorkerId],
     /// The job's request, which may be suspected of crashing workers.
     pub request: Option<&'a Fingerprint>,
-    /// The worker of the request's first choice. The others join it, so that they cannot crash every replica.
+    /// The worker of the request's first choice or copy. The others join it, so that they cannot crash every replica.
     pub beside: Option<&'a WorkerId>,
     pub class: Class,
     /// Tokens that are already known: the prompt, and the part of the answer that was delivered.
@@ -212,7 +212,7 @@ fn confine<'a>(
     }
     let has_room = |id: &&WorkerId| {
         ready_workers(fleet, config, required).any(|(_, view, worker)| {
-            worker.worker == **id && !is_full(view, worker, required.class)
+            worker.worker == **id && !view.is_sick(id) && !is_full(view, worker, required.class)
         })
     };
     Ok((Suspicion::None, required.beside.filter(has_room)))

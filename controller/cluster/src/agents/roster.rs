@@ -21,6 +21,7 @@ use izar_common::wire::agent::{FellBack, Recall, Recalled, Resume, Resumed, Subm
 use izar_common::wire::faults::{Fingerprint, Origin, Suspicion};
 use izar_common::wire::handshake::Open;
 use izar_common::wire::level;
+use izar_scheduler::copies::Copies;
 use izar_scheduler::fleet::{AgentView, Fleet};
 use izar_scheduler::paces::Paces;
 use izar_scheduler::prefixes::Prefixes;
@@ -59,6 +60,7 @@ struct Soft {
     /// The same for prompts, until the first output.
     prompt_paces: Paces,
     triage: Triage,
+    copies: Copies,
     /// What agents have not been told yet. There is at most one for each suspect.
     acquittals: Vec<(NodeId, Fingerprint)>,
     sessions: HashMap<NodeId, Connection>,
@@ -91,6 +93,7 @@ impl Roster {
             paces: Paces::default(),
             prompt_paces: Paces::default(),
             triage: Triage::default(),
+            copies: Copies::default(),
             acquittals: Vec::new(),
             sessions: HashMap::new(),
         };
@@ -303,6 +306,7 @@ impl Roster {
         let config = self.config.borrow().clone();
         let names = names(job, &config);
         let (now_ms, mut soft) = (wall_ms(), self.soft());
+        let copy = watch.and_then(|watch| soft.copies.worker(&watch.request));
         let required = Requirements {
             deployment: &job.deployment,
             revision: job.revision,
@@ -311,6 +315,7 @@ impl Roster {
             request: watch.map(|watch| &watch.request),
             beside: watch
                 .and_then(|watch| watch.first.get())
+                .or(copy.as_ref())
                 .filter(|_| job.attempt == 0 && avoid.is_empty()),
             class: job.class,
             tokens: u32::try_from(job.prompt.len() + job.delivered.len()).unwrap_or(u32::MAX),
@@ -335,6 +340,7 @@ impl Roster {
         } = place;
         if let Some(watch) = watch {
             watch.first.get_or_init(|| worker.clone());
+            soft.copies.placed(&watch.request, job.class, &worker);
         }
         // An external engine cannot continue a grammar.
         let is_pinned = job.sampling.grammar.is_some()

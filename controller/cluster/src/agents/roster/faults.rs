@@ -48,6 +48,7 @@ impl Roster {
             log::warn!(worker:%; "a worker fails requests that its peers finish, and is taken out");
             soft.triage.mark(&mut soft.fleet);
         }
+        soft.copies.finished(request);
         if soft.fleet.suspects.includes(request) {
             for agent in Arc::make_mut(&mut soft.fleet.suspects).acquit(request) {
                 soft.acquittals.push((agent, *request));
