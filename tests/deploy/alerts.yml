@@ -230,6 +230,16 @@ tests:
         exp_alerts:
           - exp_labels: {cluster: "b", site: "e", key: "k", deployment: "m", severity: "warning"}
             exp_annotations: {summary: "a request of key k crashes workers of m, and is refused"}
+  - interval: 1m
+    input_series:
+      - series: 'izar_agent_avoided{cluster="b",site="e",node="c1",agent="a1"}'
+        values: '1x9'
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: IzarServerAvoided
+        exp_alerts:
+          - exp_labels: {cluster: "b", site: "e", agent: "a1", severity: "warning"}
+            exp_annotations: {summary: "workers have kept failing on a1"}
   # Two weeks before: at time 0, 14 days and 10 minutes are left.
   - interval: 1m
     input_series:

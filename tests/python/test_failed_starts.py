@@ -27,6 +27,7 @@ class FailedStarts(Mocked):
         until(self.workers)
         self.join("g2", mock("vllm") + mock("vllm", "broken", FAILS), gpus=1)
         until(lambda: self.workers() == [("g2", "ready", False)])
+        until(lambda: "IzarServerAvoided" in str(self.izar("alerts list")))
         self.izar("agents cordon g1")
 
         change, outage = "models deploy m --engine broken", "warning: this stops the only replica of m"

@@ -158,6 +158,15 @@ pub fn measure(metrics: &Metrics, raft: &Raft, agents: &Agents) {
             }
         },
     );
+    let avoided = agents.clone();
+    let help = "1 for an agent on which workers have kept failing.";
+    metrics.numbers("izar_agent_avoided", help, Kind::Gauge, move |samples| {
+        for (agent, view) in &avoided.fleet().agents {
+            if view.connected && view.restarts.failed().next().is_some() {
+                samples(&[("agent", agent.as_str())], 1.0);
+            }
+        }
+    });
     type Value = fn(&WorkerReport) -> u32;
     let load: [(&str, &str, Value); 4] = [
         (

@@ -91,6 +91,11 @@ impl Restarts {
         self.setbacks.get(deployment).copied()
     }
 
+    /// The deployments whose workers have kept failing here.
+    pub fn failed(&self) -> impl Iterator<Item = &DeploymentId> {
+        self.setbacks.keys()
+    }
+
     /// Whether it is too early to try this server again.
     pub fn is_avoided_by(&self, deployment: &DeploymentId) -> bool {
         self.setback(deployment).is_some_and(|setback| {

@@ -150,6 +150,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "a request of key {{ $labels.key }} crashes workers of {{ $labels.deployment }}, and is refused"
+      - alert: IzarServerAvoided
+        expr: max by (cluster, site, agent) (izar_agent_avoided) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "workers have kept failing on {{ $labels.agent }}"
       - alert: IzarCertificateExpires
         expr: izar_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}

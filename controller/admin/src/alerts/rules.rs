@@ -294,6 +294,15 @@ fn crashing_request(facts: &Facts<'_>, _: f64, found: &mut Findings) {
     }
 }
 
+fn avoided_server(facts: &Facts<'_>, _: f64, found: &mut Findings) {
+    for (agent, view) in facts.connected() {
+        let failed: Vec<_> = view.restarts.failed().map(|id| id.as_str()).collect();
+        if !failed.is_empty() {
+            found.add(agent, failed.join(", "));
+        }
+    }
+}
+
 fn old_backup(facts: &Facts<'_>, limit_s: f64, found: &mut Findings) {
     let age_ms = facts
         .now_ms

@@ -47,6 +47,7 @@ pub const DEFAULTS: &[(&str, u64, Threshold)] = &[
     ("IzarWorkerSlow", 300, Threshold::None),
     ("IzarWorkerFailsRequests", 0, Threshold::None),
     ("IzarRequestCrashesWorkers", 0, Threshold::None),
+    ("IzarServerAvoided", 60, Threshold::None),
     ("IzarGpuQuarantined", 0, Threshold::None),
     ("IzarGpuCordoned", 900, Threshold::None),
     ("IzarGpuDegraded", 3600, Threshold::None),

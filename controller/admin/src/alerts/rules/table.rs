@@ -188,6 +188,19 @@ static DEFINITIONS: &[Definition] = &[
         check: crashing_request,
     },
     Definition {
+        name: "IzarServerAvoided",
+        severity: Severity::Warning,
+        title: [
+            "Workers have kept failing on this server",
+            "worker 在该服务器上反复失败",
+        ],
+        advice: [
+            "Search its agent's log for `worker failed`. After the repair, restart the agent.",
+            "在其节点代理的日志中搜索 `worker failed`。修复后重启节点代理。",
+        ],
+        check: avoided_server,
+    },
+    Definition {
         name: "IzarGpuQuarantined",
         severity: Severity::Warning,
         title: ["A GPU is quarantined", "GPU 已被隔离"],

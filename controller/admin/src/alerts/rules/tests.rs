@@ -180,6 +180,17 @@ const FAULTS: &[(&str, Fault)] = &[
         w.agent.failing = [("m.0".parse().unwrap(), "why".into())].into()
     }),
     ("RequestCrashesWorkers key7", |w| w.crashes = 3),
+    ("ServerAvoided a1", |w| {
+        let (mut fleet, agent) = (
+            fixture::fleet("a1 m.0 ready 0 0 0", NOW_MS),
+            "a1".parse().unwrap(),
+        );
+        for restarts in 1..=4 {
+            w.report().workers[0].restarts = restarts;
+            fleet.report(&agent, w.report().clone(), NOW_MS);
+        }
+        w.agent.restarts = fleet.agents[&agent].restarts.clone();
+    }),
     ("ReplicasMissing m", |w| {
         w.config = fixture::config("m 2", "m.0@a1")
     }),
