@@ -82,6 +82,30 @@ fn replace(text: &str, escapes: impl Iterator<Item = (Range<usize>, char)>) -> C
 
 /// No replacement is longer than its escape.
 fn replacements(text: &str) -> impl Iterator<Item = (Range<usize>, char)> {
+    let mut escapes = escapes(text).peekable();
+    let mut spaces = form_spaces(text).peekable();
+    std::iter::from_fn(move || {
+        let escape = escapes.peek().map_or(usize::MAX, |(span, _)| span.start);
+        match spaces.next_if(|at| *at < escape) {
+            Some(at) => Some((at..at + 1, ' ')),
+            None => escapes.next(),
+        }
+    })
+}
+
+/// Web forms write `Ann+Lee`. Only a capitalized word counts, so sums and `ann+news@…` stay.
+fn form_spaces(text: &str) -> impl Iterator<Item = usize> {
+    let pluses = text.match_indices('+').map(|(at, _)| at);
+    pluses.filter(|at| {
+        text[..*at].ends_with(|c: char| c.is_ascii_alphanumeric())
+            && matches!(
+                text.as_bytes()[at + 1..],
+                [b'A'..=b'Z', b'a'..=b'z' | b'%', ..]
+            )
+    })
+}
+
+fn escapes(text: &str) -> impl Iterator<Item = (Range<usize>, char)> {
     let is_json = text.starts_with(['{', '[', '"']);
     escape::all(text, &is_text).filter_map(move |(at, escape)| {
         let (written, after) = text[at..].split_at(escape.bytes);

@@ -12,6 +12,7 @@ const BORDERS: [&str; 4] = ["; ", " | ", "|", "\t"];
 pub fn at(view: &View<'_>, start: usize, is_wanted: &impl Fn(NumberKind) -> bool) -> Option<Found> {
     match view.at(start + 1) {
         b'.' => with_exponent(view, start, is_wanted),
+        b',' if view.digits(start + 2) > 1 => with_exponent(view, start, is_wanted),
         b',' | b';' if view.at(start + 2) != b' ' => in_csv(view, start, is_wanted),
         _ => in_boxes(view, start, is_wanted),
     }
@@ -20,7 +21,7 @@ pub fn at(view: &View<'_>, start: usize, is_wanted: &impl Fn(NumberKind) -> bool
 /// The digits of the whole number at `start`, such as `1.3812345678E10`, and its end.
 pub fn expand(view: &View<'_>, start: usize) -> Option<(Vec<u8>, usize)> {
     let mark = start + 2 + view.digits(start + 2);
-    if view.at(start + 1) != b'.' || !view.has(mark, "e") {
+    if !matches!(view.at(start + 1), b'.' | b',') || !view.has(mark, "e") {
         return None;
     }
     let exponent = mark + 1 + usize::from(view.at(mark + 1) == b'+');

@@ -166,3 +166,11 @@ fn a_guards_change_leaves_the_other_escapes_and_valid_json() {
         }
     }
 }
+
+#[test]
+fn a_guard_reads_the_names_in_a_web_form() {
+    let text = "to=Ren%C3%A9e+Lee&via=New+York&sum=a+b";
+    assert_eq!(decode(text), "to=Renée Lee&via=New York&sum=a+b");
+    let changed = decode(text).replace("Renée Lee", "*");
+    assert_eq!(carry_over(text, &changed), "to=*&via=New+York&sum=a+b");
+}
