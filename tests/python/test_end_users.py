@@ -165,6 +165,9 @@ class OneSite(Users, Cluster):
             with self.assertRaises(openai.APIStatusError) as refusal:
                 self.respond(user, model="desk", previous_response_id="resp_" + "1" * 32, extra_headers=headers)
             requests.append(refusal.exception.request_id)
+        with self.assertRaises(openai.BadRequestError) as invalid:
+            self.respond("invalid", temperature=99)
+        until(lambda: self.found("invalid") == [invalid.exception.request_id])
         self.izar("contexts remove default --user refused")
         until(lambda: self.found("refused") == requests)
 

@@ -34,7 +34,7 @@ use crate::capsule::{self, Content};
 use crate::dialect::{Dialect, Proof};
 use crate::front::{REQUEST_ID, Streamed, client_address, context};
 use crate::response::{self, EventBody, json};
-use crate::visit::{Visit, note_body};
+use crate::visit::{Visit, note_body, note_invalid_body};
 use crate::{Gateway, headers, idempotency};
 pub use endpoint::{Endpoint, Taken};
 
@@ -111,7 +111,7 @@ async fn receive(
     } = taken;
     let (gateway, headers) = (&gateway, &head.headers);
     let dialect = dialect.variant(headers).unwrap_or(dialect);
-    let request = parse(dialect, &body)?;
+    let request = parse(dialect, &body).inspect_err(|_| note_invalid_body(&body))?;
     note_body(request.options.user, &request.model);
 
     let mut received = Received {

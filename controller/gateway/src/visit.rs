@@ -7,6 +7,7 @@ use axum::body::Body;
 use axum::http::{Method, Response, Uri};
 use izar_common::id::{KeyId, ProjectId, SERVED_LIMIT, TenantId};
 use izar_common::key_text::redact;
+use izar_inference::aside::at_length;
 use izar_inference::end_user::EndUser;
 use izar_inference::error::Error;
 use izar_inference::request_context::RequestContext;
@@ -44,6 +45,32 @@ pub(crate) fn note_body(user: Option<EndUser>, model: &str) {
     let model = (model.len() <= SERVED_LIMIT).then(|| model.to_owned());
     // The lines of a batch are no calls.
     let _ = NAMED.try_with(|named| named.set(Named { user, model }));
+}
+
+/// The same for a body that its dialect has refused, as far as it is JSON with the usual fields.
+pub(crate) fn note_invalid_body(body: &[u8]) {
+    #[derive(Default, serde::Deserialize)]
+    #[serde(default)]
+    struct Fields {
+        model: String,
+        user: Option<String>,
+        safety_identifier: Option<String>,
+        metadata: Option<Metadata>,
+    }
+    #[derive(serde::Deserialize)]
+    struct Metadata {
+        user_id: Option<String>,
+    }
+
+    let read = at_length(body.len(), || serde_json::from_slice(body));
+    let fields: Fields = read.unwrap_or_default();
+    let names = [
+        fields.user,
+        fields.safety_identifier,
+        fields.metadata.and_then(|metadata| metadata.user_id),
+    ];
+    let user = names.iter().flatten().find_map(|name| name.parse().ok());
+    note_body(user, &fields.model);
 }
 
 impl Visit {

@@ -75,7 +75,7 @@ pub(super) async fn answer_again(
     }
     // The received body's memory stays reserved until the end: the answer may repeat parts of it.
     let read = || at_length(received.len(), || parse(&received));
-    let asked = read()?;
+    let asked = read().inspect_err(|_| crate::visit::note_invalid_body(&received))?;
     crate::visit::note_body(asked.user, &asked.inputs.model);
     let ctx = ctx.or_user(asked.user);
     let first_model = earlier.as_ref().map(|turn| &turn.opening.deployment);
