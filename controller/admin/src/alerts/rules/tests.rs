@@ -1,7 +1,9 @@
 //! Each rule finds its own fault and no other, and agrees with its twin for Prometheus.
 
+use izar_common::wire::Tagged;
 use izar_scheduler::fixture;
 use izar_state::Standing;
+use izar_state::deployments::rollouts::{Failure, Rollout};
 use izar_state::sites::feed::Backlog;
 
 use super::*;
@@ -190,6 +192,18 @@ const FAULTS: &[(&str, Fault)] = &[
             fleet.report(&agent, w.report().clone(), NOW_MS);
         }
         w.agent.restarts = fleet.agents[&agent].restarts.clone();
+    }),
+    ("ChangeFailed m", |w| {
+        w.config = fixture::config("m 1", "m.0@a1");
+        let proven = w.config.deployments["m"].clone();
+        let failure = Some(Tagged(Failure {
+            of: proven.clone(),
+            reason: "why".into(),
+            is_reverted: false,
+        }));
+        w.config
+            .rollouts
+            .insert(proven.id.clone(), Rollout { proven, failure });
     }),
     ("ReplicasMissing m", |w| {
         w.config = fixture::config("m 2", "m.0@a1")
