@@ -175,7 +175,8 @@ class OneSite(Users, Cluster):
         self.assertIsNone(erased["request"])
         self.assertEqual(erased["summary"], f"project default, end user {erased['user']}, count 1")
         rows = csv.DictReader(self.printed("audit search --csv", "refused").splitlines())
-        self.assertEqual([(row["user"], row["route"], row["provider"]) for row in rows], [(erased["user"], "desk", "")] * 3)
+        named = [(row["user"], row["route"], row["provider"]) for row in rows]
+        self.assertEqual(named, [(erased["user"], "desk", "")] * 3)
         self.izar("routes remove desk")
 
     def test_a_tenant_cannot_delete_by_a_reserved_id(self):

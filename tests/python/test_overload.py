@@ -40,7 +40,8 @@ class Overload(Cluster):
         def ask(n):
             """Whether the queue took the request, and the answer came before the client gave up."""
             try:
-                clients[n % 3].completions.create(model="echo", prompt=f"{n} " * 20, max_tokens=TOKENS, timeout=PATIENCE)
+                client = clients[n % 3]
+                client.completions.create(model="echo", prompt=f"{n} " * 20, max_tokens=TOKENS, timeout=PATIENCE)
                 return True
             except (openai.APITimeoutError, openai.RateLimitError):
                 return False

@@ -96,6 +96,8 @@ class Translations(Translated):
     def test_every_audit_event(self):
         variants = re.findall(r"(?m)^    (\w+)( \{[^}]*)?", block("state/src/lib.rs", "pub enum Event"))
         fields = {re.sub(r"\B(?=[A-Z])", "_", name).lower(): re.findall(r"(\w+): ", body) for name, body in variants}
+        # Its JSON has the call's fields in place of `call`.
+        fields["called"] = re.findall(r"pub (\w+): ", block("state/src/audit.rs", "pub struct Call"))
         events = exported("zh-CN-events.js", "EVENTS")
         self.assertEqual(set(events), set(fields))
         for event, texts in events.items():
