@@ -17,6 +17,8 @@ RELEASES = {version: ROOT / "tests/released" / version for version in ("0.1.0", 
 TRANSIENT = {"workers", "ready", "unplaced", "unmet", "here", "bytes_here"}
 # Losses, scores and log probabilities depend a little on the processor and the kernels.
 TOLERANCE = 0.01
+# The echo model's answers to prompts that Izar now writes differently on purpose: a masked number is a label.
+CHANGED_PROMPTS = {"Call 138 0013 8000.": " boy would own form"}
 
 
 @dataclasses.dataclass
@@ -76,6 +78,10 @@ def unpack(testbed: Testbed, version: str) -> Fixture:
     fields = json.loads((RELEASES[version] / "answers.json").read_bytes())
     for name in ("both_sites", "site_a"):
         fields[name] = [Query(**query) for query in fields[name]]
+    for query in fields["both_sites"]:
+        match query.body:
+            case {"messages": [{"content": str(prompt)}]} if prompt in CHANGED_PROMPTS:
+                query.answer["body"]["choices"][0]["message"]["content"] = CHANGED_PROMPTS[prompt]
     return Fixture(**fields)
 
 
