@@ -102,10 +102,6 @@ fn check_call(call: &Call, scenario: &Scenario) -> Result<()> {
     let has_peer = scenario.replicas > 1;
     let must_finish = match scenario.fault {
         Fault::Kills => scenario.has_fallback || call.moves > 0,
-        // The poison can take both sole replicas down, and later calls use up their retries meanwhile.
-        Fault::Poison(_) if !has_peer && scenario.has_fallback => {
-            call.moves > 0 && call.began_ms < scenario.strikes_ms() + 1_000
-        }
         Fault::Poison(_) => has_peer || call.moves > 0,
         Fault::Sick(Crawls | FailsRequests) => has_peer,
         Fault::Stall | Fault::BadRequests | Fault::Overload(None) => true,

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use izar_common::health::WorkerReport;
+use izar_common::health::{WorkerReport, WorkerState};
 use izar_common::id::{NumericsId, WorkerId};
 use izar_common::wire::faults::{Fingerprint, Suspicion};
 use izar_state::Config;
 
 use super::{NoPlace, Requirements, not_ready, ready_workers};
-use crate::fleet::{Fleet, fails_probes};
+use crate::fleet::{AgentView, Fleet, fails_probes};
 use crate::planted::Bug;
 
 /// A worker that is ready, or expected back.
@@ -45,8 +45,20 @@ pub(super) fn worker_for<'a>(
     let first = crashes
         .iter()
         .min_by_key(|(crash, at)| crash.suspects[*at].origin.suspicion);
-    if is_last_chance && first.is_some_and(|(crash, _)| crash.deployment != *required.deployment) {
-        return Err(no_place(false));
+    if let Some((first, _)) = first.filter(|(crash, _)| crash.deployment != *required.deployment) {
+        if is_last_chance {
+            return Err(no_place(false));
+        }
+        // A fall-back's only replica is the route's last. It is spared while the first model can try the request.
+        let connected = fleet.agents.values().filter(|view| view.connected);
+        let mut workers = connected.flat_map(AgentView::workers);
+        let is_back = workers.any(|one| {
+            one.deployment == first.deployment
+                && (one.state == WorkerState::Ready || fails_probes(one))
+        });
+        if replicas.len() == 1 && (first.is_awaited || is_back) {
+            return Err(no_place(true));
+        }
     }
 
     // A suspect of one crash is probably harmless, so it does not wait for replicas that are down for good.
