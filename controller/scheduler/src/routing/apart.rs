@@ -66,7 +66,16 @@ pub(super) fn worker_for<'a>(
     let has_several = deployment.is_some_and(|one| config.replicas(one) > 1);
     let spares_one = (replicas.len() > 1 || (has_several && is_last_chance))
         && !Bug::SparesNoReplica.is_planted();
-    replicas.sort_by_key(|one| (one.is_sick, one.has_crashed, &one.report.worker));
+    let own_crashes = |worker: &WorkerId| {
+        crashes
+            .iter()
+            .filter(|(crash, _)| crash.worker == *worker)
+            .count()
+    };
+    replicas.sort_by_key(|one| {
+        let worker = &one.report.worker;
+        (one.is_sick, one.has_crashed, own_crashes(worker), worker)
+    });
     let (spared, eligible) = replicas.split_at(spares_one.into());
 
     let drawback = |one: &Replica<'_>| {
@@ -76,10 +85,7 @@ pub(super) fn worker_for<'a>(
         // Each copy has lost other workers, so only their errors count.
         let has_erred = !one.has_crashed && required.avoid.contains(worker);
         // The fault may be that server's.
-        let own_crashes = crashes
-            .iter()
-            .filter(|(crash, _)| crash.worker == *worker)
-            .count();
+        let own_crashes = own_crashes(worker);
         let is_inexact = one.is_ready
             && required.numerics.is_some()
             && !NumericsId::continues(required.numerics, *numerics);
