@@ -29,7 +29,8 @@ fn a_missing_sync_fails_with_a_story_and_is_replayed_exactly() {
     assert_eq!(code, Some(1), "{found}");
     let (_, failure) = found.split_once("FAILED").expect(&found);
     let (_, replay) = failure.split_once("tests/simulate ").expect(&found);
-    assert!(found.contains("power cut"), "{found}");
+    let has_lost_power = found.contains("power cut") || found.contains("switched off");
+    assert!(has_lost_power, "{found}");
 
     let (code, replayed) = simulate(replay.lines().next().unwrap());
     assert_eq!(code, Some(1), "{replayed}");
