@@ -273,10 +273,9 @@ fn the_doctor_checks_an_agents_gpus_on_its_server_and_from_a_controller() {
                 f["found"].to_string().contains(part) && f["fix"].to_string().contains("izar gpus")
             })
         };
-        anyhow::ensure!(
-            told("gpu", "warning", "GPU 1 of a1 is cordoned: "),
-            "{said}"
-        );
+        // Its repair may have begun already.
+        let is = |state| told("gpu", "warning", &format!("GPU 1 of a1 is {state}: "));
+        anyhow::ensure!(is("cordoned") || is("resetting"), "{said}");
         anyhow::ensure!(told("agent", "failure", "a2 gets no work: "), "{said}");
         anyhow::ensure!(!output.success, "{said}");
         Ok(())

@@ -119,7 +119,11 @@ fn an_available_project_is_served_without_a_quorum_and_recorded_later() {
         Ok(())
     });
     // On a slow machine, the quorum is missing for long enough to be logged.
-    cluster.finish(&["no leader; the cluster cannot commit changes"]);
+    // On a busy machine, the quorum is missing long enough for the date to be in doubt.
+    cluster.finish(&[
+        "no leader; the cluster cannot commit changes",
+        "a clock cannot be trusted",
+    ]);
 }
 
 /// All folders below a folder.
