@@ -17,6 +17,7 @@ mod machine;
 mod master_key;
 mod members;
 mod objects;
+mod outages;
 mod providers;
 mod reader;
 mod routes;

@@ -121,8 +121,14 @@ impl Daemon {
         serving::start_api(&config, &node.member.raft, &requests, api, &serving)?;
 
         if let Some(oidc) = oidc {
-            node.background.restarting("oidc", oidc, Oidc::follow);
+            let parts = (oidc, node.problems.clone());
+            node.background
+                .restarting("oidc", parts, |(oidc, problems)| {
+                    Oidc::follow(oidc, problems)
+                });
         }
+        node.background
+            .restarting("traces", traces.clone(), Traces::watch);
         node.start_upkeep();
         operations.watch(alerts);
         endpoints.write(&config.data_dir)?;

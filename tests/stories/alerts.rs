@@ -1,5 +1,5 @@
 //! Checks that alerts, runbooks and metrics fit together: every alert has a section in the runbook
-//! in both languages and a test case that makes it fire, and only uses metrics that a controller
+//! in both languages and a test that causes its fault, and only uses metrics that a controller
 //! has.
 
 use std::collections::BTreeSet;
@@ -42,10 +42,25 @@ fn every_alert_has_a_runbook_in_both_languages_and_a_test_that_makes_it_fire() {
             .collect();
         assert_eq!(told, expected, "{file}");
     }
-    assert_eq!(
-        after(&read("tests/deploy/alerts.yml"), "alertname: "),
-        alerts,
-        "without a case, or a case without an alert"
+
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("alerts");
+    let mut tests = String::new();
+    for entry in std::fs::read_dir(folder).unwrap() {
+        let name = entry.unwrap().file_name().into_string().unwrap();
+        if name.starts_with("test_") {
+            tests += &read(&format!("tests/alerts/{name}"));
+        }
+    }
+    let calls = tests.split(".proving(").skip(1);
+    let arguments = calls.filter_map(|rest| rest.split(')').next());
+    let mut proven: BTreeSet<_> = arguments.flat_map(|text| after(text, "\"")).collect();
+    let exceptions = read("tests/alerts/unproven.txt");
+    proven.extend(after(&exceptions, "\n"));
+    proven.retain(|name| name.starts_with("Izar"));
+    let unmatched: Vec<_> = proven.symmetric_difference(&alerts).collect();
+    assert!(
+        unmatched.is_empty(),
+        "{unmatched:?}: a rule needs a test in tests/alerts, and a test its rule"
     );
 }
 

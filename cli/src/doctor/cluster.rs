@@ -77,6 +77,7 @@ async fn ask(admin: &Admin, fix: &str) -> Vec<Finding> {
     };
     let mut findings = judge(&status, wall_ms());
     findings.extend(super::alarms::judge(&status));
+    findings.extend(super::outages::examine(admin, &status.node).await);
     match admin.get::<Peers>("/v1/peers").await {
         Ok(peers) => findings.extend(
             peers

@@ -104,6 +104,7 @@ pub enum Alarm {
     Damage,
     Kms,
     DateUnconfirmed,
+    DataOverdue,
     WrongClock,
     NotReady,
     OldCopy,
@@ -121,6 +122,7 @@ impl Alarm {
             Self::Damage => "damage",
             Self::Kms => "kms",
             Self::DateUnconfirmed => "date_unconfirmed",
+            Self::DataOverdue => "data_overdue",
             Self::WrongClock => "wrong_clock",
             Self::NotReady => "not_ready",
             Self::OldCopy => "old_copy",
@@ -128,6 +130,53 @@ impl Alarm {
             Self::NoRoom => "no_room",
             Self::PartnerLife => "partner_life",
             Self::ForeignBackups => "foreign_backups",
+        }
+    }
+}
+
+/// A kind of outside service that controllers call. Each has an alert rule.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Neighbour {
+    Guard,
+    Provider,
+    Syslog,
+    Redis,
+    Oidc,
+    Receiver,
+    Traces,
+    ObjectStore,
+    Kms,
+}
+
+impl Neighbour {
+    /// The kind that an alert rule is about.
+    pub fn of_rule(rule: &str) -> Option<Self> {
+        Some(match rule {
+            "IzarGuardDown" => Self::Guard,
+            "IzarProviderDown" => Self::Provider,
+            "IzarSyslogDown" => Self::Syslog,
+            "IzarRedisDown" => Self::Redis,
+            "IzarOidcDown" => Self::Oidc,
+            "IzarReceiverDown" => Self::Receiver,
+            "IzarTraceCollectorDown" => Self::Traces,
+            "IzarObjectStoreFails" => Self::ObjectStore,
+            "IzarKmsFails" => Self::Kms,
+            _ => return None,
+        })
+    }
+
+    /// Its name in metrics and JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Guard => "guard",
+            Self::Provider => "provider",
+            Self::Syslog => "syslog",
+            Self::Redis => "redis",
+            Self::Oidc => "oidc",
+            Self::Receiver => "receiver",
+            Self::Traces => "traces",
+            Self::ObjectStore => "object_store",
+            Self::Kms => "kms",
         }
     }
 }

@@ -8,6 +8,7 @@ mod judge;
 mod mail;
 mod notification;
 pub mod rules;
+mod streak;
 pub mod view;
 mod webhook;
 
@@ -16,7 +17,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures_util::future;
-use izar_admin_types::alerts;
+use izar_admin_types::alerts::{self, Neighbour};
+use izar_cluster::metrics::{Kind, Metrics};
 use izar_cluster::problems::Problems;
 use izar_cluster::sites::Sites;
 use izar_common::clock::wall_ms;
@@ -125,6 +127,42 @@ impl Alerts {
         judge.rules.iter().map(alerts::RuleView::from).collect()
     }
 
+    /// Adds the metric of recurring failures, most of which Prometheus would miss between its scrapes.
+    pub fn measure(self: &Arc<Self>, metrics: &Metrics) {
+        // The alerts hold the metrics, through the monitor.
+        let alerts = Arc::downgrade(self);
+        let help = "Failures in a row of something that keeps failing and recovering.";
+        metrics.numbers(
+            "izar_recurring_failures",
+            help,
+            Kind::Gauge,
+            move |samples| {
+                let Some(alerts) = alerts.upgrade() else {
+                    return;
+                };
+                let recurring = lock(&alerts.judge).recurring();
+                for (name, failures) in recurring {
+                    // To a follower with a bad network, everything seems to fail.
+                    let is_confirmed = alerts.leads()
+                        || alerts.parts.raft.state().read(|state| {
+                            state
+                                .alerts()
+                                .alerts
+                                .get(&name)
+                                .is_some_and(Alert::is_firing)
+                        });
+                    if is_confirmed {
+                        let labels = [
+                            ("rule", name.rule.as_str()),
+                            ("subject", name.subject.as_str()),
+                        ];
+                        samples(&labels, failures.into());
+                    }
+                }
+            },
+        );
+    }
+
     /// Resolves the alerts about an agent that is gone for good, if this controller leads. Returns whether
     /// there were any.
     pub async fn forget(&self, agent: &NodeId) -> bool {
@@ -174,6 +212,7 @@ impl Alerts {
         });
         let config = raft.config().borrow().clone();
         let has_leader = raft.leadership().borrow().leader.is_some();
+        let term = raft.leadership().borrow().term;
         let partner = self.parts.sites.numbers();
         let conflicts: Vec<_> = raft
             .state()
@@ -188,6 +227,7 @@ impl Alerts {
             site: &self.parts.site,
             node: &raft.origin().node,
             has_leader,
+            term,
             snapshot,
             traffic: recent.as_ref().map(|recent| &recent.traffic),
             config: &config,
@@ -216,7 +256,9 @@ impl Alerts {
             let result = self.notify(receiver).await;
             let describe = |error| format!("cannot notify {}: {error}", receiver.name);
             let problem = result.as_ref().err().map(describe);
-            self.parts.problems.note(&receiver.name, problem);
+            self.parts
+                .problems
+                .note_neighbour(Neighbour::Receiver, &receiver.name, problem);
             let pause = match result {
                 Ok(0) => TICK / 4,
                 Ok(_) => PAUSE,

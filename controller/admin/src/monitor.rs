@@ -14,11 +14,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future;
+use izar_admin_types::alerts::{Alarm, Neighbour};
 use izar_admin_types::master_key::KeyReport;
 use izar_cluster::agents::Agents;
 use izar_cluster::metrics::Metrics;
 use izar_cluster::objects::Objects;
-use izar_cluster::problems::{Alarms, Problems};
+use izar_cluster::problems::{Alarms, Outage, Problems};
 use izar_cluster::rotation::Rotation;
 use izar_cluster::upgrade::{Obstacles, Upgrade};
 use izar_common::clock::wall_ms;
@@ -61,7 +62,8 @@ pub struct Reading {
     pub clock_ahead_ms: u64,
     pub problems: Vec<String>,
     pub alarms: Alarms,
-    /// Why it cannot use the object store.
+    pub outages: Vec<Outage>,
+    /// Why it cannot use the object store, for versions without `outages`.
     pub object_store: Option<String>,
     /// What keeps it from agreeing to a higher feature level.
     pub obstacles: Obstacles,
@@ -189,12 +191,30 @@ impl Monitor {
             clock_ahead_ms: parts.clock_ahead_ms.load(Relaxed),
             problems: parts.problems.list(),
             alarms: self.alarms(),
+            outages: parts.problems.outages(),
             object_store: parts.objects.problem(),
             obstacles: parts.upgrade.obstacles(),
             fingerprints: parts.raft.fingerprints(),
             master_key: Some(parts.rotation.report()),
             indexes_purged: Some(parts.indexes_purged.load(Relaxed)),
         }
+    }
+}
+
+impl Reading {
+    /// The neighbours of one kind that this controller cannot use.
+    pub fn outages_of(&self, kind: Neighbour) -> Vec<Outage> {
+        if !self.outages.is_empty() {
+            let all = self.outages.iter();
+            return all.filter(|one| one.kind == kind.name()).cloned().collect();
+        }
+        // Versions before 0.4.0 report only these two.
+        let cause = match kind {
+            Neighbour::ObjectStore => self.object_store.clone(),
+            Neighbour::Kms => self.alarms.get(Alarm::Kms.name()).cloned(),
+            _ => None,
+        };
+        Vec::from_iter(cause.map(|cause| Outage::new(kind, String::new(), cause)))
     }
 }
 

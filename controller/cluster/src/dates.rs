@@ -3,11 +3,12 @@
 //! The leader proposes what a majority's clocks show, and how much time its monotonic clock has measured.
 //! Below feature level 3 there is no such command, so each controller keeps a date in memory.
 
+mod overdue;
 mod trail;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicI64, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 use std::time::{Duration, Instant};
 
 use izar_common::clock::wall_ms;
@@ -40,6 +41,8 @@ pub struct Dates {
     ahead_ms: Arc<AtomicU64>,
     /// How far the majority's clocks were ahead of this one at the last comparison.
     behind_ms: Arc<AtomicI64>,
+    /// Whether data would expire if the clocks were confirmed. Only the leader looks.
+    is_overdue: Arc<AtomicBool>,
 }
 
 /// One comparison of the controllers' clocks.
@@ -70,6 +73,7 @@ impl Dates {
             audit_ms,
             ahead_ms,
             behind_ms: Arc::default(),
+            is_overdue: Arc::default(),
         }
     }
 
@@ -100,6 +104,8 @@ impl Dates {
             {
                 log::debug!(error = format!("{error:#}"); "cannot advance the date yet");
             }
+
+            self.look_for_overdue_data(&last).await;
 
             let trouble = self.trouble().or_else(|| self.own_trouble());
             if let Some(problem) = trouble.as_deref().filter(|_| !had_trouble) {

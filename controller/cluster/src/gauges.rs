@@ -1,6 +1,8 @@
 //! Metrics of Raft and the agents. They are read when the metrics are requested, so they cost
 //! nothing on the path of a request.
 
+use std::collections::BTreeSet;
+
 use izar_common::health::WorkerReport;
 use izar_consensus::raft::Raft;
 use izar_state::{Config, Deployment};
@@ -71,15 +73,7 @@ pub fn measure(metrics: &Metrics, raft: &Raft, agents: &Agents) {
             .count() as f64
     });
     crate::gpu_metrics::measure(metrics, agents);
-    let (known, config) = (agents.clone(), raft.config());
-    let help = "1 for an agent that is disconnected, unless it was cordoned or drained.";
-    metrics.numbers("izar_agent_down", help, Kind::Gauge, move |samples| {
-        let config = config.borrow().clone();
-        for (agent, view) in &known.fleet().agents {
-            let is_down = !view.connected && !config.standings.contains_key(agent);
-            samples(&[("agent", agent.as_str())], is_down.into());
-        }
-    });
+    absent_agents(metrics, raft, agents.clone());
     let (known, config) = (agents.clone(), raft.config());
     let help = "Replicas that a deployment should have, but that are not ready.";
     metrics.numbers("izar_replicas_missing", help, Kind::Gauge, move |samples| {
@@ -233,4 +227,31 @@ pub fn measure(metrics: &Metrics, raft: &Raft, agents: &Agents) {
             }
         },
     );
+}
+
+fn absent_agents(metrics: &Metrics, raft: &Raft, agents: Agents) {
+    let (state, config) = (raft.state().clone(), raft.config());
+    let help = "1 for an agent that is disconnected, unless it was cordoned or drained.";
+    metrics.numbers("izar_agent_down", help, Kind::Gauge, move |samples| {
+        let config = config.borrow().clone();
+        let fleet = agents.fleet();
+        // A controller that has restarted knows an absent agent only from its alert, or from the plan.
+        let mut names: BTreeSet<String> = state.read(|state| {
+            let alerts = state.alerts().alerts.values();
+            let open = alerts.filter(|one| one.name.rule == "IzarAgentDown" && one.is_firing());
+            open.map(|one| one.name.subject.clone()).collect()
+        });
+        names.extend(
+            fleet
+                .agents
+                .keys()
+                .chain(config.plan.agents())
+                .map(ToString::to_string),
+        );
+        for agent in names.iter().map(String::as_str) {
+            let is_connected = fleet.agents.get(agent).is_some_and(|view| view.connected);
+            let is_down = !is_connected && !config.standings.contains_key(agent);
+            samples(&[("agent", agent)], is_down.into());
+        }
+    });
 }

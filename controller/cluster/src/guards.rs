@@ -12,6 +12,7 @@ use hyper::header::HeaderValue;
 use hyper::{Request, Uri};
 use izar_config::guards::Settings;
 use izar_http::{Client, Connector, Route};
+use tokio::net::TcpStream;
 
 use crate::outbound;
 
@@ -52,6 +53,19 @@ impl Service {
     /// How long a verdict may take. Callers enforce it.
     pub fn timeout(&self) -> Duration {
         Duration::from_millis(self.settings.timeout_ms)
+    }
+
+    /// Checks that something listens at its address, and sends nothing. Cancellation-safe.
+    pub async fn connect(&self) -> anyhow::Result<()> {
+        let is_secure = self.endpoint.scheme_str() == Some("https");
+        let port = self
+            .endpoint
+            .port_u16()
+            .unwrap_or(if is_secure { 443 } else { 80 });
+        let address = format!("{}:{port}", self.endpoint.host().unwrap_or_default());
+        let connected = tokio::time::timeout(self.timeout(), TcpStream::connect(address)).await;
+        let connected = connected.unwrap_or_else(|late| Err(late.into()));
+        connected.map(drop).context("the connection to it failed")
     }
 
     /// Sends JSON, and returns a reply of up to `limit` bytes. Cancellation-safe.

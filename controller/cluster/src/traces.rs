@@ -3,12 +3,14 @@
 //! The SDK batches spans on its own thread, in a bounded queue that drops spans when it is full. So a
 //! collector that is slow or down never delays a request. Spans contain no prompts, answers or keys.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper::header::HeaderName;
+use izar_admin_types::alerts::Neighbour;
 use izar_common::tasks::spawn_blocking;
 use izar_config::traces::Settings;
 use opentelemetry::propagation::TextMapPropagator;
@@ -22,17 +24,19 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider};
 
-use crate::outbound::Client;
+use crate::outbound::{Answer, Client};
 use crate::problems::Problems;
 
 pub const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// The longest wait for the collector, also when the controller stops.
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// How often a collector that has failed is tried.
+const RETRY: Duration = Duration::from_secs(10);
 
 /// Starts spans; by default, none are exported. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct Traces(Option<(SdkTracerProvider, SdkTracer)>);
+pub struct Traces(Option<(SdkTracerProvider, SdkTracer, Arc<Collector>)>);
 
 /// The span of a request. It ends when it is dropped.
 pub struct Span {
@@ -41,8 +45,9 @@ pub struct Span {
 }
 
 /// Carries the exporter's requests, on its thread.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Collector {
+    url: String,
     client: Client,
     problems: Problems,
 }
@@ -66,10 +71,14 @@ impl Traces {
         identity: &izar_common::id::Identity,
         problems: Problems,
     ) -> anyhow::Result<Self> {
-        let client = client(settings)?;
+        let collector = Collector {
+            url: settings.url.clone(),
+            client: client(settings)?,
+            problems,
+        };
         let exporter = SpanExporter::builder()
             .with_http()
-            .with_http_client(Collector { client, problems })
+            .with_http_client(collector.clone())
             .with_endpoint(&settings.url)
             .build()
             .context("create the exporter")?;
@@ -88,12 +97,12 @@ impl Traces {
             .with_resource(resource.build())
             .build();
         let tracer = provider.tracer("izar");
-        Ok(Self(Some((provider, tracer))))
+        Ok(Self(Some((provider, tracer, Arc::new(collector)))))
     }
 
     /// Starts the span of a request, as a child of its `traceparent`; `None` if nothing is exported.
     pub fn span(&self, name: impl FnOnce() -> String, request: &HeaderMap) -> Option<Span> {
-        let (_, tracer) = self.0.as_ref()?;
+        let (_, tracer, _) = self.0.as_ref()?;
         let parent = parent(request);
         let builder = tracer.span_builder(name()).with_kind(SpanKind::Server);
         Some(Span {
@@ -102,9 +111,28 @@ impl Traces {
         })
     }
 
+    /// Sends an empty batch to a collector that has failed, until it answers. Runs for ever. Cancellation-safe.
+    pub async fn watch(self) {
+        let Some((.., collector)) = self.0 else {
+            return std::future::pending().await;
+        };
+        loop {
+            tokio::time::sleep(RETRY).await;
+            let outages = collector.problems.outages();
+            if outages
+                .iter()
+                .any(|one| one.kind == Neighbour::Traces.name())
+            {
+                let collector = collector.clone();
+                let headers = [("content-type", "application/x-protobuf")];
+                let _ = spawn_blocking(move || collector.post(&headers, &[])).await;
+            }
+        }
+    }
+
     /// Sends the spans that are left.
     pub async fn stop(self) {
-        if let Some((provider, _)) = self.0 {
+        if let Some((provider, ..)) = self.0 {
             let _ = spawn_blocking(move || provider.shutdown_with_timeout(TIMEOUT)).await;
         }
     }
@@ -170,9 +198,16 @@ impl HttpClient for Collector {
         let headers: Vec<_> = headers
             .filter_map(|(name, value)| Some((name.as_str(), value.to_str().ok()?)))
             .collect();
-        let url = request.uri().to_string();
-        let answer = self.client.post(&url, &headers, request.body());
+        let answer = self.post(&headers, request.body())?;
+        let response = hyper::Response::builder().status(answer.status);
+        Ok(response.body(answer.body.into())?)
+    }
+}
 
+impl Collector {
+    /// Blocks on the network, and notes the result.
+    fn post(&self, headers: &[(&str, &str)], body: &[u8]) -> anyhow::Result<Answer> {
+        let answer = self.client.post(&self.url, headers, body);
         let reason = match &answer {
             Ok(answer) if answer.status < 300 => None,
             Ok(answer) => Some(format!("status {}", answer.status)),
@@ -183,9 +218,8 @@ impl HttpClient for Collector {
                 "cannot export traces ({reason}); check the collector and traces.url, which usually ends in /v1/traces"
             )
         };
-        self.problems.note("traces", reason.map(describe));
-        let answer = answer?;
-        let response = hyper::Response::builder().status(answer.status);
-        Ok(response.body(answer.body.into())?)
+        self.problems
+            .note_neighbour(Neighbour::Traces, "collector", reason.map(describe));
+        answer
     }
 }

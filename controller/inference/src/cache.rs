@@ -137,6 +137,11 @@ impl Cache {
         self.0.remote.as_ref().map(Remote::is_up)
     }
 
+    /// Why Redis cannot be used, for operators.
+    pub fn redis_problem(&self) -> Option<String> {
+        self.0.remote.as_ref()?.problem()
+    }
+
     /// Bytes of the entries in memory.
     pub fn bytes(&self) -> u64 {
         self.0.memory.run_pending_tasks();

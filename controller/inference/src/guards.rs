@@ -6,10 +6,10 @@
 
 mod contract;
 mod copy;
+mod health;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use anyhow::{Context, anyhow};
@@ -17,9 +17,11 @@ use izar_cluster::guards::Service;
 use izar_cluster::metrics::Metrics;
 use izar_common::clock::wall_ms;
 use izar_common::id::{KeyId, ProjectId, TenantId, TurnId};
+use izar_state::Config;
 use izar_state::access::controls::Guard;
 use izar_state::filter::{self, Hit, Side};
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
 use crate::Inference;
 use crate::aside::at_length;
@@ -32,9 +34,13 @@ pub use contract::Verdict;
 pub(crate) use contract::{Content, strings};
 use copy::Originals;
 pub(crate) use copy::Veil;
+use health::Health;
 
 /// What the category of a guard's hit begins with. No category of a word list has a colon.
 pub(crate) const CATEGORY: &str = "guard:";
+
+/// Why a guard that a project names cannot be asked.
+const UNKNOWN: &str = "it is not in this controller's settings";
 
 /// A text is sent twice, alone and in its message, and may come back as often.
 const COPIES: usize = 4;
@@ -46,8 +52,8 @@ const REPLY_BYTES: usize = 64 << 10;
 
 /// The guard services of this controller.
 pub struct Guards {
-    /// Each with whether its last check failed, so that only changes are logged.
-    services: BTreeMap<String, (Service, AtomicBool)>,
+    services: BTreeMap<String, (Service, Health)>,
+    config: watch::Receiver<Arc<Config>>,
     /// Keeps one project from taking all of a service. An operator's trial has no project.
     running: Permits<Option<ProjectId>>,
     metrics: Arc<Metrics>,
@@ -221,9 +227,10 @@ impl Guards {
         metrics: Arc<Metrics>,
         budget: Arc<Budget>,
     ) -> Self {
-        let watched = |(name, service)| (name, (service, AtomicBool::new(false)));
+        let watched = |(name, service)| (name, (service, Health::default()));
         Self {
             services: services.into_iter().map(watched).collect(),
+            config: budget.config.clone(),
             running: Permits::new(usize::MAX),
             metrics,
             budget,
@@ -254,7 +261,7 @@ impl Guards {
         content: &Content<'_>,
     ) -> anyhow::Result<Reply> {
         let found = self.services.get(name);
-        let (service, is_failing) = found.context("it is not in this controller's settings")?;
+        let (service, health) = found.context(UNKNOWN)?;
         let (settings, timeout) = (&service.settings, service.timeout());
         envelope["additional_provider_specific_params"] = settings.parameters.clone().into();
 
@@ -276,13 +283,7 @@ impl Guards {
             .await
             .unwrap_or_else(late);
 
-        match (&reply, is_failing.swap(reply.is_err(), Ordering::Relaxed)) {
-            (Err(error), false) => {
-                log::warn!(guard = name, error:% = format!("{error:#}"); "a guard gives no verdict")
-            }
-            (Ok(_), true) => log::info!(guard = name; "a guard answers again"),
-            _ => {}
-        }
+        health.note(name, reply.as_ref().err());
         reply
     }
 }

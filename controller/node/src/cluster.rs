@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use izar_admin_types::alerts::Alarm;
+use izar_admin_types::alerts::{Alarm, Neighbour};
 use izar_cluster::agents::Agents;
 use izar_cluster::audit::Audit;
 use izar_cluster::kms::Keyring;
@@ -55,6 +55,10 @@ impl Cluster {
             (objects.clone(), models.clone()),
             |(objects, models)| objects.run(models),
         );
+        let store = objects.clone();
+        problems.watch_neighbours(Neighbour::ObjectStore, move || {
+            store.problem().map(|cause| ("objects".to_owned(), cause))
+        });
 
         let sites = start_sites(config, member, tls, &objects, background)?;
         let partner = sites.clone();

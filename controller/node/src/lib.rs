@@ -102,6 +102,8 @@ impl Node {
         let watched_dates = dates.clone();
         problems.watch(Alarm::DateUnconfirmed, move || watched_dates.trouble());
         let watched_dates = dates.clone();
+        problems.watch(Alarm::DataOverdue, move || watched_dates.overdue());
+        let watched_dates = dates.clone();
         problems.watch(Alarm::WrongClock, move || watched_dates.own_trouble());
 
         let succession = Succession::new(member.raft.clone(), &cluster);

@@ -78,6 +78,22 @@ pub fn alarms(metrics: &Metrics, problems: Problems, agents: Agents) {
     });
 }
 
+/// Adds the neighbours that this controller cannot use.
+pub fn neighbours(metrics: &Metrics, problems: Problems) {
+    let help = "1 for an outside service that this controller cannot use.";
+    metrics.numbers("izar_neighbour_down", help, Kind::Gauge, move |samples| {
+        for outage in problems.outages() {
+            samples(
+                &[
+                    ("kind", outage.kind.as_str()),
+                    ("name", outage.name.as_str()),
+                ],
+                1.0,
+            );
+        }
+    });
+}
+
 /// Adds the result of comparing the controllers. Without a result, there is no sample.
 pub fn comparison(metrics: &Metrics, snapshots: watch::Receiver<Arc<Snapshot>>) {
     let help = "Differences between the states or audit trails of the site's controllers.";

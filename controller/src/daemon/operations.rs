@@ -170,6 +170,8 @@ impl<'a> Operations<'a> {
         let metrics = &self.parts.requests.metrics;
         measured::comparison(metrics, self.monitor.snapshots());
         measured::alarms(metrics, problems.clone(), cluster.agents.clone());
+        measured::neighbours(metrics, problems.clone());
+        alerts.measure(metrics);
         measured::machine(metrics, certificates.clone(), self.disk.clone());
         izar_admin::monitor::quotas::measure(metrics, node.member.raft.state().clone());
         measured::agents(metrics, &cluster.agents);

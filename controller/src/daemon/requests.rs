@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use izar_admin_types::alerts::Neighbour;
 use izar_cluster::catalog::Catalog;
 use izar_cluster::gauges;
 use izar_cluster::metrics::Metrics;
@@ -11,6 +12,7 @@ use izar_gateway::Gateway;
 use izar_gateway::access::Access;
 use izar_inference::Handles;
 use izar_inference::cache::Cache;
+use izar_inference::guards::Guards;
 use izar_inference::provisional::Provisional;
 use izar_node::{Cluster, Member, Node};
 use izar_services::background::Backgrounds;
@@ -63,6 +65,12 @@ impl Requests {
             (cache.clone(), background.end.clone()),
             |(cache, end)| cache.run(end),
         );
+        let watched_cache = cache.clone();
+        problems.watch_neighbours(Neighbour::Redis, move || {
+            watched_cache
+                .redis_problem()
+                .map(|cause| ("cache".to_owned(), cause))
+        });
 
         let metrics = Arc::new(Metrics::default());
         gauges::measure(&metrics, raft, &cluster.agents);
@@ -91,6 +99,9 @@ impl Requests {
             problems,
         );
         background.restarting("fitness", fitness, Fitness::run);
+        let guards = handles.guards.clone();
+        background.restarting("guards", guards.clone(), Guards::watch);
+        problems.watch_neighbours(Neighbour::Guard, move || guards.outages());
         Ok(Self::with_services(
             config, member, cluster, catalog, handles, metrics,
         ))

@@ -1,5 +1,6 @@
 # Alerts that need an operator. In prometheus.yml: rule_files: [<monitoring_dir>/alerts.yml]
 # docs/operating.md says what to do about each. Controllers evaluate most of them themselves (docs/alerts.md).
+# Scrape at least once a minute. izar_recurring_failures covers what fails and recovers between two scrapes.
 groups:
   - name: izar
     rules:
@@ -11,6 +12,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the first token of {{ $labels.deployment }} takes more than 500 ms (p95)"
+      # The wait is longer than the window, in which a single burst of errors stays visible.
       - alert: IzarErrorRateHigh
         expr: >-
           sum by (cluster, site)
@@ -18,7 +20,8 @@ groups:
           / sum by (cluster, site) (rate(izar_requests_total{dialect!="none"}[2m])) > 0.02
           and sum by (cluster, site)
           (increase(izar_requests_total{dialect!="none", code=~"5.."}[2m]) or increase(izar_failed_streams_total[2m])) >= 5
-        for: 1m
+          or max by (cluster, site) (izar_recurring_failures{rule="IzarErrorRateHigh"})
+        for: 3m
         labels: {severity: critical}
         annotations:
           summary: "more than 2 % of the requests at site {{ $labels.site }} fail"
@@ -29,7 +32,10 @@ groups:
         annotations:
           summary: "GPU {{ $labels.gpu }} of {{ $labels.Hostname }} is more than 90 % busy"
       - alert: IzarAgentDown
-        expr: min by (cluster, site, agent) (izar_agent_down) == 1
+        expr: >-
+          min by (cluster, site, agent) (izar_agent_down) == 1
+          or max by (cluster, site, agent)
+          (label_replace(izar_recurring_failures{rule="IzarAgentDown"}, "agent", "$1", "subject", "(.*)"))
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -46,7 +52,10 @@ groups:
         annotations:
           summary: "{{ $labels.deployment }} has fewer replicas than it should"
       - alert: IzarControllerDown
-        expr: up{job="izar"} == 0
+        expr: >-
+          min by (cluster, site, node) (up{job="izar"}) == 0
+          or max by (cluster, site, node)
+          (label_replace(izar_recurring_failures{rule="IzarControllerDown"}, "node", "$1", "subject", "(.*)"))
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -71,23 +80,28 @@ groups:
         annotations:
           summary: "controller {{ $labels.node }} is {{ $value }} entries behind its site"
       - alert: IzarAgentGivenUp
-        expr: increase(izar_agents_given_up_total[10m]) > 0
+        expr: increase(izar_agents_given_up_total[10m]) >= 3
         labels: {severity: warning}
         annotations:
-          summary: "an agent of site {{ $labels.site }} stopped responding to {{ $labels.node }}; its answers resumed elsewhere"
+          summary: "agents of site {{ $labels.site }} keep failing to respond to {{ $labels.node }}; their answers resumed elsewhere"
       - alert: IzarAgentCloned
         expr: max by (cluster, site) (izar_agents_cloned) > 0
         labels: {severity: critical}
         annotations:
           summary: "two agents of site {{ $labels.site }} have the same name"
       - alert: IzarWorkersFail
-        expr: sum by (cluster, site, node, deployment) (izar_workers{state="backoff"}) > 0
+        expr: >-
+          max by (cluster, site, deployment) (izar_workers{state="backoff"}) > 0
+          or max by (cluster, site, deployment)
+          (label_replace(izar_recurring_failures{rule="IzarWorkersFail"}, "deployment", "$1", "subject", "(.*)"))
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "workers of {{ $labels.deployment }} fail repeatedly"
       - alert: IzarQueueRefuses
-        expr: sum by (cluster, site) (rate(izar_queue_refused_total[5m])) > 0
+        expr: >-
+          sum by (cluster, site) (rate(izar_queue_refused_total[2m])) > 0
+          or max by (cluster, site) (izar_recurring_failures{rule="IzarQueueRefuses"})
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -124,7 +138,10 @@ groups:
         annotations:
           summary: "GPU {{ $labels.gpu }} of {{ $labels.Hostname }} has been degraded for an hour and gets half its usual load"
       - alert: IzarGpuServerFault
-        expr: max by (cluster, site, agent) (izar_gpu_agent_fault) == 1
+        expr: >-
+          max by (cluster, site, agent) (izar_gpu_agent_fault) == 1
+          or max by (cluster, site, agent)
+          (label_replace(izar_recurring_failures{rule="IzarGpuServerFault"}, "agent", "$1", "subject", "(.*)"))
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -186,7 +203,10 @@ groups:
         annotations:
           summary: "the controllers at site {{ $labels.site }} have different data; izar alerts list says which"
       - alert: IzarObjectStoreFails
-        expr: max by (cluster, site, node) (izar_object_store_failing) > 0
+        expr: >-
+          max by (cluster, site, node) (izar_object_store_failing) > 0
+          or max by (cluster, site, node)
+          (label_replace(izar_recurring_failures{rule="IzarObjectStoreFails"}, "node", "$1", "subject", "(.*)"))
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -212,13 +232,17 @@ groups:
         annotations:
           summary: "{{ $labels.agent }}: an agent has found damaged model files; izar alerts list says more"
       - alert: IzarKmsFails
-        expr: max by (cluster, site, node) (izar_alarm{kind="kms"}) > 0
+        expr: >-
+          max by (cluster, site, node) (izar_alarm{kind="kms"}) > 0
+          or max by (cluster, site, node)
+          (label_replace(izar_recurring_failures{rule="IzarKmsFails"}, "node", "$1", "subject", "(.*)"))
+        for: 30s
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.node }}: a key in the KMS cannot be used; izar alerts list says more"
       - alert: IzarDateUnconfirmed
         expr: max by (cluster, site) (izar_alarm{kind="date_unconfirmed"}) > 0
-        labels: {severity: critical}
+        labels: {severity: warning}
         annotations:
           summary: "{{ $labels.site }}: the date is not confirmed; izar alerts list says more"
       - alert: IzarControllerClockWrong
@@ -227,7 +251,10 @@ groups:
         annotations:
           summary: "{{ $labels.node }}: a controller's clock is wrong; izar alerts list says more"
       - alert: IzarControllerNotReady
-        expr: max by (cluster, site, node) (izar_alarm{kind="not_ready"}) > 0
+        expr: >-
+          max by (cluster, site, node) (izar_alarm{kind="not_ready"}) > 0
+          or max by (cluster, site, node)
+          (label_replace(izar_recurring_failures{rule="IzarControllerNotReady"}, "node", "$1", "subject", "(.*)"))
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -270,7 +297,9 @@ groups:
         annotations:
           summary: "the clocks of the controllers at site {{ $labels.site }} differ; deadlines and certificates depend on them"
       - alert: IzarPartnerUnreachable
-        expr: max by (cluster, site) (izar_partner_connected + izar_partner_lost) == 0
+        expr: >-
+          max by (cluster, site) (izar_partner_connected + izar_partner_lost) == 0
+          or max by (cluster, site) (izar_recurring_failures{rule="IzarPartnerUnreachable"})
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -311,3 +340,81 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the data of site {{ $labels.site }} and the other site differed and was sent again"
+      # A site's only controller forgets its restarts, but each of them raises the term.
+      - alert: IzarElectionsRecur
+        expr: >-
+          min by (cluster, site) (changes(izar_raft_term[10m])) >= 5
+          or max by (cluster, site) (izar_recurring_failures{rule="IzarElectionsRecur"})
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.site }}: the leader keeps changing; izar alerts list says more"
+      - alert: IzarDataOverdue
+        expr: max by (cluster, site) (izar_alarm{kind="data_overdue"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.site }}: data is kept beyond its retention; izar alerts list says more"
+      - alert: IzarGuardDown
+        expr: >-
+          max by (cluster, site, name) (izar_neighbour_down{kind="guard"})
+          or max by (cluster, site, name)
+          (label_replace(izar_recurring_failures{rule="IzarGuardDown"}, "name", "$1", "subject", "(.*)"))
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.name }}: a guard gives no verdicts; izar alerts list says more"
+      - alert: IzarProviderDown
+        expr: >-
+          max by (cluster, site, name) (izar_neighbour_down{kind="provider"})
+          or max by (cluster, site, name)
+          (label_replace(izar_recurring_failures{rule="IzarProviderDown"}, "name", "$1", "subject", "(.*)"))
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.name }}: a provider of hosted models is down; izar alerts list says more"
+      - alert: IzarSyslogDown
+        expr: >-
+          max by (cluster, site, name) (izar_neighbour_down{kind="syslog"})
+          or max by (cluster, site, name)
+          (label_replace(izar_recurring_failures{rule="IzarSyslogDown"}, "name", "$1", "subject", "(.*)"))
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.name }}: audit records do not reach the syslog server; izar alerts list says more"
+      - alert: IzarRedisDown
+        expr: >-
+          max by (cluster, site, name) (izar_neighbour_down{kind="redis"})
+          or max by (cluster, site, name)
+          (label_replace(izar_recurring_failures{rule="IzarRedisDown"}, "name", "$1", "subject", "(.*)"))
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.name }}: Redis is unavailable; izar alerts list says more"
+      - alert: IzarOidcDown
+        expr: >-
+          max by (cluster, site, name) (izar_neighbour_down{kind="oidc"})
+          or max by (cluster, site, name)
+          (label_replace(izar_recurring_failures{rule="IzarOidcDown"}, "name", "$1", "subject", "(.*)"))
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.name }}: the OIDC provider is unavailable; izar alerts list says more"
+      - alert: IzarReceiverDown
+        expr: >-
+          max by (cluster, site, name) (izar_neighbour_down{kind="receiver"})
+          or max by (cluster, site, name)
+          (label_replace(izar_recurring_failures{rule="IzarReceiverDown"}, "name", "$1", "subject", "(.*)"))
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.name }}: a receiver of alerts cannot be notified; izar alerts list says more"
+      - alert: IzarTraceCollectorDown
+        expr: >-
+          max by (cluster, site, name) (izar_neighbour_down{kind="traces"})
+          or max by (cluster, site, name)
+          (label_replace(izar_recurring_failures{rule="IzarTraceCollectorDown"}, "name", "$1", "subject", "(.*)"))
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.name }}: traces do not reach their collector; izar alerts list says more"

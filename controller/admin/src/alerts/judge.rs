@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use izar_state::cluster::alerts::{Alerts, Name};
 
-use super::rules::{Facts, Findings, Rule};
+use super::rules::{Facts, Findings, Rule, counts_recurrences};
+use super::streak::Streak;
 
 /// Alerts that fire or resolve in one step, so that a log entry stays small. The others follow.
 const CHANGES_AT_ONCE: usize = 500;
@@ -22,6 +23,8 @@ pub struct Judge {
     conditions: BTreeMap<Name, Condition>,
     /// Subjects that had no data at the last evaluation.
     unknown: BTreeSet<Name>,
+    /// By rule.
+    recurrences: BTreeMap<String, Recurrences>,
     /// Why rules cannot be evaluated.
     pub problems: Vec<String>,
 }
@@ -33,6 +36,16 @@ pub struct Condition {
     pub since_ms: Option<u64>,
     last_ms: u64,
     pub detail: String,
+}
+
+/// The recent failures of one rule's subjects.
+#[derive(Debug, Default)]
+struct Recurrences {
+    /// [`Findings::runs`] of the last evaluation.
+    runs: BTreeMap<(String, String), u64>,
+    streaks: BTreeMap<String, Streak>,
+    /// The subjects whose failures recur, each with their number.
+    recurring: Vec<(String, u32)>,
 }
 
 /// What must change in the list of alerts.
@@ -50,6 +63,7 @@ impl Judge {
             started_ms: now_ms,
             conditions: BTreeMap::new(),
             unknown: BTreeSet::new(),
+            recurrences: BTreeMap::new(),
             problems: Vec::new(),
         }
     }
@@ -64,6 +78,21 @@ impl Judge {
     pub fn holding(&self) -> impl Iterator<Item = (&Name, &Condition)> {
         let all = self.conditions.iter();
         all.filter(|(_, condition)| condition.since_ms.is_some())
+    }
+
+    /// The subjects whose failures recur, each with their number.
+    pub fn recurring(&self) -> Vec<(Name, u32)> {
+        let mut all = Vec::new();
+        for (rule, recurrences) in &self.recurrences {
+            for (subject, failures) in &recurrences.recurring {
+                let name = Name {
+                    rule: rule.clone(),
+                    subject: subject.clone(),
+                };
+                all.push((name, *failures));
+            }
+        }
+        all
     }
 
     /// Compares the conditions of some rules with the alerts that are known.
@@ -105,7 +134,12 @@ impl Judge {
         }
         self.unknown.clear();
         self.problems.clear();
-        for (rule, Findings { holds, unknown }) in results {
+        for (rule, mut found) in results {
+            if counts_recurrences(rule) {
+                let recurrences = self.recurrences.entry(rule.to_owned()).or_default();
+                recurrences.complete(&mut found, now_ms);
+            }
+            let Findings { holds, unknown, .. } = found;
             let name = |subject| Name {
                 rule: rule.to_owned(),
                 subject,
@@ -135,6 +169,58 @@ impl Judge {
     }
 }
 
+impl Recurrences {
+    /// Counts the failures in `found`, and adds the subjects that are between two recurring ones.
+    fn complete(&mut self, found: &mut Findings, now_ms: u64) {
+        let restarted = self.restarted(std::mem::take(&mut found.runs));
+        self.streaks.retain(|_, streak| !streak.is_over(now_ms));
+        for subject in found.holds.keys().chain(&restarted) {
+            self.streaks.entry(subject.clone()).or_default();
+        }
+
+        self.recurring.clear();
+        for (subject, streak) in &mut self.streaks {
+            let has_restarted = restarted.contains(subject);
+            let is_unknown = found.unknown.contains_key(subject);
+            match found.holds.get(subject) {
+                Some(detail) => {
+                    streak.fail(has_restarted, now_ms);
+                    streak.detail.clone_from(detail);
+                }
+                None if has_restarted => streak.fail(true, now_ms),
+                None if is_unknown => streak.wait(now_ms),
+                None => streak.work(now_ms),
+            }
+
+            let recurs = streak.recurs(now_ms);
+            if recurs {
+                self.recurring.push((subject.clone(), streak.failures));
+            }
+            // A worker that loads again may succeed this time, so only its next failure counts.
+            let holds = if is_unknown { has_restarted } else { recurs };
+            if holds {
+                let detail = match streak.detail.as_str() {
+                    "" => format!("failures in a row: {}", streak.failures),
+                    detail => detail.to_owned(),
+                };
+                found.holds.insert(subject.clone(), detail);
+            }
+        }
+    }
+
+    /// The subjects that have restarted since the last evaluation.
+    fn restarted(&mut self, runs: BTreeMap<(String, String), u64>) -> BTreeSet<String> {
+        let before = std::mem::replace(&mut self.runs, runs);
+        let mut restarted = BTreeSet::new();
+        for (process, run) in &self.runs {
+            if *run != 0 && before.get(process).is_some_and(|old| old != run) {
+                restarted.insert(process.0.clone());
+            }
+        }
+        restarted
+    }
+}
+
 /// One sentence about the subjects for which a rule cannot be evaluated.
 fn describe(rule: &str, unknown: &BTreeMap<String, Option<&str>>) -> Option<String> {
     let mut explained = unknown
@@ -161,10 +247,13 @@ mod tests {
     /// `inputs`, `x` means that the condition holds and `?` that there is no data. In the result, `F`
     /// means that the alert is firing.
     fn play(is_firing: bool, inputs: &str) -> String {
-        let rule = RULES
-            .iter()
-            .find(|rule| rule.name == "IzarGpuBusy")
-            .unwrap();
+        play_rule("IzarGpuBusy", 100_000, is_firing, inputs)
+    }
+
+    /// Here, `r` is a restart after which the subject works, and `l` one after which it still loads.
+    fn play_rule(name: &str, step_ms: usize, is_firing: bool, inputs: &str) -> String {
+        let rule = RULES.iter().find(|rule| rule.name == name).unwrap();
+        let mut run = 0;
         let (mut judge, mut known) = (Judge::new(vec![rule.clone()], 150, 0), Alerts::default());
         let name = Name {
             rule: rule.name.into(),
@@ -180,8 +269,13 @@ mod tests {
             match input {
                 'x' => drop(findings.holds.insert(name.subject.clone(), String::new())),
                 '?' => drop(findings.unknown.insert(name.subject.clone(), Some("why"))),
+                'l' => drop(findings.unknown.insert(name.subject.clone(), None)),
                 _ => {}
             }
+            run += u64::from(matches!(input, 'r' | 'l'));
+            findings
+                .runs
+                .insert((name.subject.clone(), String::new()), run);
             judge.note(vec![(rule.name, findings)], now_ms);
             assert_eq!(judge.problems.len(), usize::from(input == '?'));
             let Verdict { fire, resolve } = judge.verdict(&known, now_ms, |_| true);
@@ -192,7 +286,7 @@ mod tests {
             if known.alerts.is_empty() { '.' } else { 'F' }
         };
         (0..)
-            .step_by(100_000)
+            .step_by(step_ms)
             .zip(inputs.chars())
             .map(step)
             .collect()
@@ -201,6 +295,37 @@ mod tests {
     #[test]
     fn an_alert_fires_only_after_an_unbroken_run_and_does_not_flap() {
         assert_eq!(play(false, "xxx.xxxx.x..."), ".......FFFF..");
+    }
+
+    #[test]
+    fn failures_that_recur_fire_once_and_resolve() {
+        for period in ["x.", "x.....", "r", "r..", "l?..", "l????????", "x?"] {
+            let inputs = period.repeat(60) + &".".repeat(30);
+            let played = play_rule("IzarWorkersFail", 20_000, false, &inputs);
+            let firing = played.trim_matches('.');
+            assert!(
+                !firing.is_empty() && !firing.contains('.'),
+                "{period}: {played}"
+            );
+            assert!(played.ends_with('.'), "{period}: {played}");
+        }
+    }
+
+    #[test]
+    fn single_failures_short_bursts_and_a_long_start_do_not_fire() {
+        let rare = "r................".repeat(9);
+        let long_start = format!(".l{}", "?".repeat(60));
+        for inputs in [
+            ".r",
+            ".xx",
+            ".r............rrr",
+            rare.as_str(),
+            long_start.as_str(),
+        ] {
+            let inputs = inputs.to_owned() + &".".repeat(30);
+            let played = play_rule("IzarWorkersFail", 20_000, false, &inputs);
+            assert!(!played.contains('F'), "{inputs}: {played}");
+        }
     }
 
     #[test]

@@ -1,10 +1,11 @@
 //! The alert rules: what each one checks, and what it tells people. Pure.
 //!
 //! Every rule has a twin with the same name in `ansible/roles/monitoring/files/alerts.yml`, for Prometheus.
+//! A test in `tests/alerts` causes its fault, and sees both fire.
 
 use std::collections::BTreeMap;
 
-use izar_admin_types::alerts::{Alarm, Severity, Threshold};
+use izar_admin_types::alerts::{Alarm, Neighbour, Severity, Threshold};
 use izar_admin_types::sites::Report;
 use izar_common::health::gpu::{State, View};
 use izar_common::health::{Machine, WorkerState};
@@ -26,6 +27,19 @@ pub use table::RULES;
 
 /// The rule that cannot use the replicated state, because it fires when nothing can be replicated.
 pub const NO_LEADER: &str = "IzarNoLeader";
+
+/// The rules for which failures that recur count as one that lasts, beside those about neighbours.
+const RECURRING: &[&str] = &[
+    "IzarErrorRateHigh",
+    "IzarQueueRefuses",
+    "IzarControllerDown",
+    "IzarControllerNotReady",
+    "IzarElectionsRecur",
+    "IzarAgentDown",
+    "IzarWorkersFail",
+    "IzarGpuServerFault",
+    "IzarPartnerUnreachable",
+];
 
 /// A disk is nearly full below this size, or below the rule's share.
 const LOW_DISK_BYTES: u64 = 2 << 30;
@@ -57,6 +71,8 @@ pub struct Facts<'a> {
     pub site: &'a SiteId,
     pub node: &'a NodeId,
     pub has_leader: bool,
+    /// The Raft term.
+    pub term: u64,
     pub snapshot: &'a Snapshot,
     /// The site's recent traffic; `None` in the first seconds of a controller.
     pub traffic: Option<&'a Traffic>,
@@ -76,6 +92,9 @@ pub struct Findings {
     pub holds: BTreeMap<String, String>,
     /// The subjects without data. They keep their state. A reason is given if an operator can fix it.
     pub unknown: BTreeMap<String, Option<&'static str>>,
+    /// A number for each subject and process, which changes when that restarts. It reveals failures
+    /// between two evaluations. A change to 0 is a fresh start, not a failure.
+    pub runs: BTreeMap<(String, String), u64>,
 }
 
 impl Rule {
@@ -112,6 +131,11 @@ pub fn enabled(settings: &Settings) -> Vec<Rule> {
     RULES.iter().filter_map(changed).collect()
 }
 
+/// Whether failures that recur make a rule fire, although none of them lasts.
+pub fn counts_recurrences(rule: &str) -> bool {
+    RECURRING.contains(&rule) || Neighbour::of_rule(rule).is_some()
+}
+
 /// The agent that an alert is about, if its subject is an agent or a GPU.
 pub fn agent_of(name: &Name) -> Option<&str> {
     let is_about_one = name.rule.starts_with("IzarAgent") || name.rule.starts_with("IzarGpu");
@@ -123,6 +147,11 @@ impl Findings {
         let detail = detail.as_ref().chars().take(DETAIL_CHARACTERS);
         let plain = detail.map(|c| if c.is_control() { ' ' } else { c });
         self.holds.insert(subject.to_string(), plain.collect());
+    }
+
+    fn add_run(&mut self, subject: impl ToString, process: impl ToString, run: u64) {
+        self.runs
+            .insert((subject.to_string(), process.to_string()), run);
     }
 }
 
@@ -213,15 +242,28 @@ fn no_leader(facts: &Facts<'_>, _: f64, found: &mut Findings) {
     }
 }
 
+/// No single election is a fault, so this holds only when they recur.
+fn elections(facts: &Facts<'_>, _: f64, found: &mut Findings) {
+    found.add_run(facts.site, "", facts.term);
+}
+
 fn silent_controller(facts: &Facts<'_>, _: f64, found: &mut Findings) {
     for (node, reading) in &facts.snapshot.controllers {
-        if reading.is_none() {
-            found.add(node, "");
+        match reading {
+            Some(reading) => found.add_run(node, "", reading.incarnation),
+            None => found.add(node, ""),
         }
     }
 }
 
 fn disconnected_agent(facts: &Facts<'_>, _: f64, found: &mut Findings) {
+    for (agent, view) in facts.connected() {
+        if let Some(report) = &view.report
+            && !facts.config.standings.contains_key(agent)
+        {
+            found.add_run(agent, "", report.pid.into());
+        }
+    }
     let planned = facts.config.plan.agents();
     for agent in facts.snapshot.fleet.agents.keys().chain(planned) {
         if facts.is_missing(agent.as_str()) {
@@ -247,6 +289,8 @@ fn failing_workers(facts: &Facts<'_>, _: f64, found: &mut Findings) {
     }
     for (agent, view) in facts.connected() {
         for worker in view.workers() {
+            let process = format!("{agent}/{}", worker.worker);
+            found.add_run(&worker.deployment, process, worker.restarts.into());
             let is_starting = matches!(worker.state, WorkerState::Fetching | WorkerState::Loading);
             let mut setbacks = facts.snapshot.fleet.setbacks(&worker.deployment);
             if worker.state == WorkerState::Backoff {
@@ -321,12 +365,29 @@ fn controllers_differ(facts: &Facts<'_>, _: f64, found: &mut Findings) {
     }
 }
 
-fn object_store_fails(facts: &Facts<'_>, _: f64, found: &mut Findings) {
+/// One alert for each neighbour, however many controllers cannot use it.
+fn neighbour_down(kind: Neighbour, facts: &Facts<'_>, found: &mut Findings) {
+    for (node, reading) in facts.snapshot.readings() {
+        for outage in reading.outages_of(kind) {
+            found.add(&outage.name, format!("{node}: {}", outage.cause));
+        }
+    }
+}
+
+/// One alert for each controller that cannot use a neighbour.
+fn cut_off_controller(kind: Neighbour, facts: &Facts<'_>, found: &mut Findings) {
     for (node, reading) in &facts.snapshot.controllers {
-        match reading.as_ref().map(|reading| &reading.object_store) {
-            Some(Some(problem)) => found.add(node, problem),
-            Some(None) => {}
-            None => drop(found.unknown.insert(node.to_string(), None)),
+        let Some(reading) = reading else {
+            found.unknown.insert(node.to_string(), None);
+            continue;
+        };
+        let causes: Vec<_> = reading
+            .outages_of(kind)
+            .into_iter()
+            .map(|one| one.cause)
+            .collect();
+        if !causes.is_empty() {
+            found.add(node, causes.join("; "));
         }
     }
 }

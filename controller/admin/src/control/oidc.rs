@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use izar_admin_types::access::Administrator;
+use izar_cluster::problems::Problems;
 use izar_config::admin::oidc::Settings;
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, Validation};
@@ -41,8 +42,8 @@ impl Oidc {
     }
 
     /// Keeps the provider's keys up to date, for ever.
-    pub async fn follow(self: Arc<Self>) {
-        self.provider.follow().await;
+    pub async fn follow(self: Arc<Self>, problems: Problems) {
+        self.provider.follow(&problems).await;
     }
 
     pub(super) async fn identify(&self, token: &str) -> Result<(Administrator, Hint), Error> {

@@ -7,6 +7,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
+use izar_admin_types::alerts::Neighbour;
 use izar_admin_types::audit::{Entry, cef};
 use izar_common::tasks::spawn_blocking;
 use izar_common::tls;
@@ -55,7 +56,7 @@ pub(super) async fn forward(
             false => None,
         };
         let describe = |error| format!("cannot send audit records to {}: {error:#}", settings.host);
-        problems.note("syslog", failure.map(describe));
+        problems.note_neighbour(Neighbour::Syslog, &settings.host, failure.map(describe));
         sleep(RETRY).await;
     }
 }
@@ -126,7 +127,8 @@ impl Forwarder<'_> {
             if timeout(pause, stream.read(&mut [0])).await.is_ok() {
                 bail!("the server has closed the connection");
             }
-            self.problems.note("syslog", None);
+            self.problems
+                .note_neighbour(Neighbour::Syslog, &self.settings.host, None);
             if settling.1.elapsed() >= SETTLE {
                 let order = Command::Audit(Order::Forwarded(settling.0));
                 if settling.0 > delivered && self.raft.propose(order).await.is_ok() {

@@ -5,15 +5,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use izar_admin_types::alerts::Neighbour;
 use izar_state::Config;
 use tokio::sync::watch;
 
 use super::{Error, Keyring};
 
 /// How often a failing key is tried.
-const ROUND: Duration = Duration::from_secs(30);
+const ROUND: Duration = Duration::from_secs(10);
 /// The other keys are tried once in this many rounds, because an HSM logs every call.
-const ROUNDS: u64 = 10;
+const ROUNDS: u64 = 30;
 
 impl Keyring {
     /// Why keys have failed at their last use.
@@ -46,7 +47,9 @@ impl Keyring {
             Some(problem) => self.cache().failures.insert(label.to_owned(), problem),
             None => self.cache().failures.remove(label),
         };
-        self.0.problems.note(&format!("kms key {label}"), problem);
+        self.0
+            .problems
+            .note_neighbour(Neighbour::Kms, label, problem);
     }
 
     fn labels(&self, config: &Config) -> BTreeSet<String> {

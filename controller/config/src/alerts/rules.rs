@@ -34,7 +34,8 @@ pub enum Threshold {
 /// Every rule, with its default `for_s` and threshold.
 pub const DEFAULTS: &[(&str, u64, Threshold)] = &[
     ("IzarFirstTokenSlow", 300, Threshold::Seconds(0.5)),
-    ("IzarErrorRateHigh", 60, Threshold::Ratio(0.02)),
+    // Longer than the window, in which a single burst of errors stays visible.
+    ("IzarErrorRateHigh", 90, Threshold::Ratio(0.02)),
     ("IzarGpuBusy", 300, Threshold::Ratio(0.9)),
     ("IzarQueueRefuses", 300, Threshold::None),
     ("IzarNoLeader", 30, Threshold::None),
@@ -74,7 +75,7 @@ pub const DEFAULTS: &[(&str, u64, Threshold)] = &[
     ("IzarAgentTaskFails", 0, Threshold::None),
     ("IzarDataDamaged", 0, Threshold::None),
     ("IzarAgentDataDamaged", 0, Threshold::None),
-    ("IzarKmsFails", 0, Threshold::None),
+    ("IzarKmsFails", 30, Threshold::None),
     ("IzarDateUnconfirmed", 0, Threshold::None),
     ("IzarControllerClockWrong", 0, Threshold::None),
     ("IzarControllerNotReady", 60, Threshold::None),
@@ -84,6 +85,15 @@ pub const DEFAULTS: &[(&str, u64, Threshold)] = &[
     ("IzarPartnerLifeUnconfirmed", 0, Threshold::None),
     ("IzarBackupsForeign", 0, Threshold::None),
     ("IzarQuotaNearlyUsed", 60, Threshold::Ratio(0.8)),
+    ("IzarElectionsRecur", 60, Threshold::None),
+    ("IzarDataOverdue", 60, Threshold::None),
+    ("IzarGuardDown", 60, Threshold::None),
+    ("IzarProviderDown", 60, Threshold::None),
+    ("IzarSyslogDown", 60, Threshold::None),
+    ("IzarRedisDown", 60, Threshold::None),
+    ("IzarOidcDown", 60, Threshold::None),
+    ("IzarReceiverDown", 60, Threshold::None),
+    ("IzarTraceCollectorDown", 60, Threshold::None),
 ];
 
 /// The default `for_s` and threshold of a rule, if it exists.

@@ -35,6 +35,8 @@ type Writes = mpsc::Receiver<redis::Cmd>;
 pub(super) struct Remote {
     client: redis::Client,
     connection: ArcSwapOption<MultiplexedConnection>,
+    /// Why there is no connection.
+    failure: ArcSwapOption<String>,
     /// A lookup has dropped the connection.
     dropped: Notify,
     writes: mpsc::Sender<redis::Cmd>,
@@ -58,6 +60,7 @@ impl Remote {
         Ok(Self {
             client: redis::Client::open(address)?,
             connection: ArcSwapOption::empty(),
+            failure: ArcSwapOption::empty(),
             dropped: Notify::new(),
             writes,
             unwritten: Mutex::new(Some(unwritten)),
@@ -68,6 +71,11 @@ impl Remote {
 
     pub fn is_up(&self) -> bool {
         self.connection.load().is_some()
+    }
+
+    pub fn problem(&self) -> Option<String> {
+        let reason = self.failure.load_full()?;
+        Some(format!("Redis is unavailable: {reason}"))
     }
 
     pub async fn get(&self, name: Hash) -> Option<Vec<u8>> {
@@ -128,8 +136,9 @@ impl Remote {
             self.connection.store(None);
             // An outage is logged once, and again if it turns out to have another remedy.
             let advice = reason.downcast_ref().and_then(unsuited);
+            let reason = advice.map_or_else(|| reason.to_string(), str::to_owned);
+            self.failure.store(Some(Arc::new(reason.clone())));
             if reported.replace(advice) != Some(advice) {
-                let reason = advice.map_or_else(|| reason.to_string(), str::to_owned);
                 log::warn!(reason:%; "Redis is unavailable; answers are cached in memory only");
             }
             tokio::time::sleep(PATIENCE).await;
@@ -154,6 +163,7 @@ impl Remote {
         }
         log::info!("connected to Redis");
         *reported = None;
+        self.failure.store(None);
         self.connection.store(Some(Arc::new(connection.clone())));
 
         loop {

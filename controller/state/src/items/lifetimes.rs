@@ -33,6 +33,18 @@ impl State {
         })
     }
 
+    /// Whether a file would expire at the date `now_ms`, and has had its whole lifetime by the clock.
+    /// Looks at the first `limit` candidates.
+    pub fn has_overdue_file(&self, now_ms: u64, clock_ms: u64, limit: usize) -> bool {
+        self.expired_files(now_ms).take(limit).any(|(project, id)| {
+            let tags = self
+                .stored_item(&project, id)
+                .and_then(|file| self.tags_of(&file));
+            let lifetime_ms = tags.and_then(|tags| tags.lifetime_ms);
+            lifetime_ms.is_some_and(|ms| id.0.ms().saturating_add(ms) <= clock_ms)
+        })
+    }
+
     /// Returns the file if it is to be erased now.
     ///
     /// A file that arrived while the date lagged behind the clock has lost a part of its lifetime in the

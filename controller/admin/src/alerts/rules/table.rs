@@ -317,7 +317,7 @@ static DEFINITIONS: &[Definition] = &[
             "Run `izar objects` on that controller, and repair the store or make room in it.",
             "在该控制器上执行 `izar objects` 查看原因，然后修复对象存储或为其扩容。",
         ],
-        check: object_store_fails,
+        check: |facts, _, found| cut_off_controller(Neighbour::ObjectStore, facts, found),
     },
     Definition {
         name: "IzarClocksApart",
@@ -462,11 +462,11 @@ static DEFINITIONS: &[Definition] = &[
             "Run `izar doctor` on that controller, and check the HSM, the PIN and the key's label.",
             "在该控制器上执行 `izar doctor`，并检查 HSM、PIN 和密钥标签。",
         ],
-        check: |facts, _, found| controller_alarm(Alarm::Kms, facts, found),
+        check: |facts, _, found| cut_off_controller(Neighbour::Kms, facts, found),
     },
     Definition {
         name: "IzarDateUnconfirmed",
-        severity: Severity::Critical,
+        severity: Severity::Warning,
         title: ["The date is not confirmed", "日期尚未确认"],
         advice: [
             "Run `izar clock`. Correct the clocks, or run `izar clock confirm TIME` if they are right.",
@@ -568,5 +568,110 @@ static DEFINITIONS: &[Definition] = &[
             "执行 `izar usage --quotas`；调高配额，或通知使用方降低用量。",
         ],
         check: nearly_used_quota,
+    },
+    Definition {
+        name: "IzarElectionsRecur",
+        severity: Severity::Warning,
+        title: ["The leader keeps changing", "Leader 频繁切换"],
+        advice: [
+            "Check the controllers' logs, disks and network.",
+            "检查各控制器的日志、磁盘和网络。",
+        ],
+        check: elections,
+    },
+    Definition {
+        name: "IzarDataOverdue",
+        severity: Severity::Critical,
+        title: [
+            "Data is kept beyond its retention",
+            "数据已超过保留期但尚未删除",
+        ],
+        advice: [
+            "The date is not confirmed. Run `izar clock`, then correct the clocks or confirm the date.",
+            "日期尚未确认。执行 `izar clock`，然后校正时钟或确认日期。",
+        ],
+        check: |facts, _, found| site_alarm(Alarm::DataOverdue, facts, found),
+    },
+    Definition {
+        name: "IzarGuardDown",
+        severity: Severity::Critical,
+        title: ["A guard gives no verdicts", "护栏服务不可用"],
+        advice: [
+            "Its projects' requests fail, or pass unchecked. Repair it, and try it with `izar guards test`.",
+            "相关项目的请求会失败，或未经检查直接放行。修复后用 `izar guards test` 验证。",
+        ],
+        check: |facts, _, found| neighbour_down(Neighbour::Guard, facts, found),
+    },
+    Definition {
+        name: "IzarProviderDown",
+        severity: Severity::Warning,
+        title: [
+            "A provider of hosted models is down",
+            "托管模型的服务商不可用",
+        ],
+        advice: [
+            "Run `izar providers test` to see why.",
+            "执行 `izar providers test` 查看原因。",
+        ],
+        check: |facts, _, found| neighbour_down(Neighbour::Provider, facts, found),
+    },
+    Definition {
+        name: "IzarSyslogDown",
+        severity: Severity::Warning,
+        title: [
+            "Audit records do not reach the syslog server",
+            "审计记录无法发送到 syslog 服务器",
+        ],
+        advice: [
+            "Check the server and `audit.syslog`. The records are sent when it returns.",
+            "检查该服务器和 `audit.syslog`；恢复后会自动补发。",
+        ],
+        check: |facts, _, found| neighbour_down(Neighbour::Syslog, facts, found),
+    },
+    Definition {
+        name: "IzarRedisDown",
+        severity: Severity::Warning,
+        title: ["Redis is unavailable", "Redis 不可用"],
+        advice: [
+            "Check Redis and `cache.redis`. Until then, each controller caches answers by itself.",
+            "检查 Redis 和 `cache.redis`；恢复之前，各控制器只使用自己的缓存。",
+        ],
+        check: |facts, _, found| neighbour_down(Neighbour::Redis, facts, found),
+    },
+    Definition {
+        name: "IzarOidcDown",
+        severity: Severity::Warning,
+        title: ["The OIDC provider is unavailable", "OIDC 身份提供方不可用"],
+        advice: [
+            "Check the provider and `admin.oidc`. Tokens that it has issued still work.",
+            "检查身份提供方和 `admin.oidc`；已签发的令牌仍然有效。",
+        ],
+        check: |facts, _, found| neighbour_down(Neighbour::Oidc, facts, found),
+    },
+    Definition {
+        name: "IzarReceiverDown",
+        severity: Severity::Warning,
+        title: [
+            "A receiver of alerts cannot be notified",
+            "告警通知无法送达某个接收方",
+        ],
+        advice: [
+            "Run `izar alerts test` on the leader, and `izar alerts list` to see what it has missed.",
+            "在 Leader 上执行 `izar alerts test`，并用 `izar alerts list` 查看未送达的告警。",
+        ],
+        check: |facts, _, found| neighbour_down(Neighbour::Receiver, facts, found),
+    },
+    Definition {
+        name: "IzarTraceCollectorDown",
+        severity: Severity::Warning,
+        title: [
+            "Traces do not reach their collector",
+            "链路追踪数据无法发送到采集器",
+        ],
+        advice: [
+            "Check the collector and `traces.url`.",
+            "检查采集器和 `traces.url`。",
+        ],
+        check: |facts, _, found| neighbour_down(Neighbour::Traces, facts, found),
     },
 ];

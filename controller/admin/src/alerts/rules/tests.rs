@@ -1,5 +1,6 @@
 //! Each rule finds its own fault and no other, and agrees with its twin for Prometheus.
 
+use izar_cluster::problems::Outage;
 use izar_common::wire::Tagged;
 use izar_scheduler::fixture;
 use izar_state::Standing;
@@ -107,6 +108,12 @@ impl World {
         self.controller.as_mut().unwrap()
     }
 
+    fn lose(&mut self, kind: Neighbour) {
+        self.controller()
+            .outages
+            .push(Outage::new(kind, "n".into(), "why".into()));
+    }
+
     fn raise(&mut self, alarm: Alarm) {
         self.controller()
             .alarms
@@ -139,6 +146,7 @@ impl World {
             site: &site,
             node: &node,
             has_leader: self.has_leader,
+            term: 1,
             snapshot: &snapshot,
             traffic: Some(&self.traffic),
             config: &self.config,
@@ -267,12 +275,21 @@ const FAULTS: &[(&str, Fault)] = &[
         w.raise(Alarm::PartnerLife)
     }),
     ("BackupsForeign east", |w| w.raise(Alarm::ForeignBackups)),
+    ("DataOverdue east", |w| w.raise(Alarm::DataOverdue)),
+    ("GuardDown n", |w| w.lose(Neighbour::Guard)),
+    ("ProviderDown n", |w| w.lose(Neighbour::Provider)),
+    ("SyslogDown n", |w| w.lose(Neighbour::Syslog)),
+    ("RedisDown n", |w| w.lose(Neighbour::Redis)),
+    ("OidcDown n", |w| w.lose(Neighbour::Oidc)),
+    ("ReceiverDown n", |w| w.lose(Neighbour::Receiver)),
+    ("TraceCollectorDown n", |w| w.lose(Neighbour::Traces)),
 ];
 
 #[test]
 fn each_rule_finds_its_fault_just_beyond_its_threshold() {
     assert_eq!(World::new().findings(), [""; 0]);
-    assert_eq!(FAULTS.len(), RULES.len());
+    // No single moment shows that elections recur.
+    assert_eq!(FAULTS.len() + 1, RULES.len());
     for (expected, fault) in FAULTS {
         let mut world = World::new();
         fault(&mut world);
@@ -307,6 +324,7 @@ fn a_key_is_named_with_every_deployment_that_it_has_crashed() {
         site: &"east".parse().unwrap(),
         node: &"c1".parse().unwrap(),
         has_leader: true,
+        term: 1,
         snapshot: &snapshot,
         traffic: None,
         config: &Config::default(),
@@ -330,6 +348,8 @@ fn each_rule_has_a_twin_for_prometheus() {
         let twin = twin.unwrap_or_else(|| panic!("{} is missing", rule.name));
         let time = match rule.for_s {
             0 => String::new(),
+            // Prometheus needs a longer window, and the wait must outlast it.
+            _ if rule.name == "IzarErrorRateHigh" => "for: 3m".to_owned(),
             s if s % 3600 == 0 => format!("for: {}h", s / 3600),
             s if s % 60 == 0 => format!("for: {}m", s / 60),
             s => format!("for: {s}s"),
@@ -343,6 +363,12 @@ fn each_rule_has_a_twin_for_prometheus() {
             assert!(twin.contains(part), "`{part}` is not in {twin}");
         }
         assert_eq!(twin.contains("for: "), rule.for_s > 0, "{twin}");
+        let recurring = format!("izar_recurring_failures{{rule=\"{}\"}}", rule.name);
+        assert_eq!(
+            twin.contains(&recurring),
+            counts_recurrences(rule.name),
+            "{twin}"
+        );
     }
 }
 

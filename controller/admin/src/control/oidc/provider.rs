@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use arc_swap::ArcSwap;
+use izar_admin_types::alerts::Neighbour;
 use izar_cluster::outbound::Client;
+use izar_cluster::problems::Problems;
 use izar_common::durable::{self, Readers};
 use izar_common::tasks::spawn_blocking;
 use izar_config::admin::oidc::Settings;
@@ -20,6 +22,8 @@ use crate::control::error::Error;
 
 /// How long a key that the provider has withdrawn is still accepted.
 const REFRESH: Duration = Duration::from_secs(300);
+/// How often a provider that has failed is tried.
+const RETRY: Duration = Duration::from_secs(10);
 /// The shortest pause between two fetches, however many unknown keys callers name.
 const PAUSE: Duration = Duration::from_secs(2);
 /// The limit of one request to the provider.
@@ -78,18 +82,21 @@ impl Provider {
         })
     }
 
-    pub async fn follow(&self) {
+    pub async fn follow(&self, problems: &Problems) {
         loop {
             let (began, source) = (Instant::now(), self.source.clone());
             let fetched = spawn_blocking(move || source.fetch()).await;
             let fetched = fetched.unwrap_or_else(|panic| Err(panic.into()));
             let stored = fetched.map(|keys| self.keys.store(Arc::new(keys)));
-            let (_, worked) = self.fetched.send_replace((began, stored.is_ok()));
-            if let (Err(error), true) = (stored, worked) {
-                log::warn!(error = format!("{error:#}"); "cannot fetch the OIDC provider's keys; using cached keys");
-            }
+            self.fetched.send_replace((began, stored.is_ok()));
+            let wait = if stored.is_ok() { REFRESH } else { RETRY };
+            let problem = stored
+                .err()
+                .map(|error| format!("cannot fetch the OIDC provider's keys: {error:#}"));
+            problems.note_neighbour(Neighbour::Oidc, "issuer", problem);
+
             tokio::time::sleep(PAUSE).await;
-            let _ = tokio::time::timeout(REFRESH, self.wanted.notified()).await;
+            let _ = tokio::time::timeout(wait, self.wanted.notified()).await;
         }
     }
 
