@@ -152,13 +152,19 @@ groups:
         annotations:
           summary: "an automatic {{ $labels.verb }} at site {{ $labels.site }} did not repair its GPUs"
       - alert: IzarWorkerSlow
-        expr: max by (cluster, site, worker) (izar_worker_slow) == 1
+        expr: >-
+          max by (cluster, site, worker) (izar_worker_slow) == 1
+          or max by (cluster, site, worker)
+          (label_replace(izar_recurring_failures{rule="IzarWorkerSlow"}, "worker", "$1", "subject", "(.*)"))
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "worker {{ $labels.worker }} is far slower than its peers and gets few requests"
       - alert: IzarWorkerFailsRequests
-        expr: max by (cluster, site, worker) (izar_worker_failing) == 1
+        expr: >-
+          max by (cluster, site, worker) (izar_worker_failing) == 1
+          or max by (cluster, site, worker)
+          (label_replace(izar_recurring_failures{rule="IzarWorkerFailsRequests"}, "worker", "$1", "subject", "(.*)"))
         labels: {severity: warning}
         annotations:
           summary: "worker {{ $labels.worker }} fails requests that its peers finish, and is taken out"

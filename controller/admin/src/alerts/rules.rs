@@ -37,6 +37,8 @@ const RECURRING: &[&str] = &[
     "IzarElectionsRecur",
     "IzarAgentDown",
     "IzarWorkersFail",
+    "IzarWorkerSlow",
+    "IzarWorkerFailsRequests",
     "IzarGpuServerFault",
     "IzarPartnerUnreachable",
 ];
