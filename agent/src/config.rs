@@ -108,6 +108,8 @@ pub struct Engine {
     /// Whether workers on NVIDIA cards replay decode steps as CUDA graphs. Without them, decoding is slower and gives
     /// the same results. Default: true, unless the environment variable `IZAR_CARD_GRAPHS` is 0.
     pub card_graphs: Option<bool>,
+    /// The saved output of `izar-agent probe --kernels`, for support bundles. Default: `/var/log/izar-kernels.txt`.
+    pub kernel_report: Option<PathBuf>,
 }
 
 /// A list of CPUs without duplicates, in the order given.

@@ -94,6 +94,10 @@ impl Daemon {
             cores: facts.cores,
             engines: config.engines,
             log_level: config.log.level.clone(),
+            kernel_report: config
+                .engine
+                .kernel_report
+                .unwrap_or("/var/log/izar-kernels.txt".into()),
         };
         let swarm = Swarm::start(&endpoint, store.clone(), config.spread)?;
         let sources = Sources::new(swarm.clone());

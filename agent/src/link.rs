@@ -20,7 +20,7 @@ use izar_common::tls::Certificates;
 use izar_common::vitals::Vital;
 use izar_common::wire::agent::{Cards, Down, FellBack, Troubles, Up, Used};
 use izar_common::wire::handshake::Open;
-use izar_common::wire::logs::{LogLines, LogRequest};
+use izar_common::wire::logs::{LogLines, LogRequest, SupportReply, SupportRequest};
 use izar_common::wire::{self, Tagged};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -541,6 +541,16 @@ async fn take_jobs(parts: &Arc<Parts>, connection: &Connection) -> anyhow::Resul
                 parts.tasks.spawn(tasks::job(
                     "worker-logs",
                     job::reply(connection.clone(), tx, rx, lines),
+                ));
+            }
+            Open::Support => {
+                let workers = parts.workers.clone();
+                let collect = move |SupportRequest(wanted)| {
+                    SupportReply(Tagged(workers.collect(wanted.with_engine_output)))
+                };
+                parts.tasks.spawn(tasks::job(
+                    "worker-logs",
+                    job::reply(connection.clone(), tx, rx, collect),
                 ));
             }
             Open::Remedy => {

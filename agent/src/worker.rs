@@ -4,7 +4,7 @@
 //! the running workers and starts or stops replicas, each in its own task. `submit` passes a job to
 //! the replica that the scheduler chose.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -40,6 +40,7 @@ mod jobs;
 mod process;
 mod pulse;
 mod replica;
+mod support;
 pub mod sweep;
 mod tail;
 
@@ -48,6 +49,7 @@ use files::Sources;
 pub use jobs::{Jobs, RunningJob};
 pub use pulse::Pulse;
 use replica::Replica;
+use tail::Tail;
 
 /// Why jobs are refused while the agent stops.
 const LEAVING: &str = "the agent is stopping";
@@ -57,6 +59,9 @@ const POLL: Duration = Duration::from_millis(20);
 
 /// How long a worker for a card waits for stopped ones, which may hang in the driver.
 const ENDING_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A worker that keeps failing is moved or replaced. The lines of this many stay, to explain why.
+const REMOVED_TAILS: usize = 8;
 
 /// How workers are started.
 #[derive(Debug, Clone)]
@@ -73,6 +78,7 @@ pub struct Options {
     /// Whether cards may replay steps as graphs.
     pub card_graphs: bool,
     pub log_level: Option<String>,
+    pub kernel_report: PathBuf,
     pub engines: BTreeMap<String, settings::Settings>,
 }
 
@@ -106,6 +112,8 @@ struct Slots {
     /// Tasks of stopped workers, which may still be ending. A new worker of the same name waits for
     /// the old one.
     ending: BTreeMap<WorkerId, JoinHandle<()>>,
+    /// The lines of stopped workers that had failed, oldest first.
+    removed: VecDeque<(WorkerId, Tail)>,
 }
 
 struct Slot {
@@ -575,6 +583,14 @@ impl Slots {
         if let Some(slot) = self.running.remove(id) {
             slot.stop.cancel();
             self.ending.insert(id.clone(), slot.task);
+            if slot.replica.report().restarts > 0 || slot.replica.is_broken() {
+                if self.removed.len() == REMOVED_TAILS {
+                    self.removed.pop_front();
+                }
+                slot.replica.tail.note("the worker is removed");
+                self.removed
+                    .push_back((id.clone(), slot.replica.tail.clone()));
+            }
         }
     }
 }

@@ -45,6 +45,7 @@ pub mod prefix;
 pub mod priority;
 pub mod probe;
 pub mod quic;
+pub mod quotes;
 pub mod read_at;
 pub mod scrub;
 pub mod seal;

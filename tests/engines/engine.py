@@ -136,7 +136,8 @@ class Engine(ABC):
             self.is_dead = True
         if self.is_dead or faults.fails(answer.prompt):
             log("error")
-            connection.event(json.dumps({"error": {"message": "EngineCore encountered an issue", "code": 500}}))
+            message = f"EngineCore encountered an issue with {answer.prompt}"
+            connection.event(json.dumps({"error": {"message": message, "code": 500}}))
             connection.end()
             return
         connection.on_abort = lambda: self.abort(answer)
@@ -164,6 +165,7 @@ class Engine(ABC):
         for answer in self.running:
             if faults.crashes(answer.prompt, len(answer.tokens)):
                 log("crash")
+                print(f"Dumping input data:\nprompt_token_ids={answer.prompt}", flush=True)
                 os._exit(1)
             self.advance(answer, steps if answer.tokens else 1)
         self.running = [answer for answer in self.running if not answer.finish]

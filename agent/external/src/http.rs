@@ -37,7 +37,7 @@ pub struct Reply {
 
 /// An error that the engine has reported.
 #[derive(Debug, thiserror::Error)]
-#[error("the engine answered {status}: {message:.300}")]
+#[error("{}{status}: {message:.300}", izar_common::quotes::ERROR)]
 pub struct Complaint {
     pub status: u64,
     pub message: String,

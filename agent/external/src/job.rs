@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::{Context, ensure};
 use izar_common::chat::{Finish, Grammar, Job, JobEvent, Token, Usage};
+use izar_common::quotes::REFUSAL;
 use izar_common::wire::external::Kind;
 use izar_text::Text;
 use izar_text::grammar::{Compiler, Matcher, export};
@@ -100,7 +101,7 @@ impl Engine {
                     status: 400 | 422,
                     message,
                 }) => JobEvent::Refused {
-                    reason: format!("the model runs on {}: {message:.500}", self.kind),
+                    reason: format!("{REFUSAL}{}: {message:.500}", self.kind),
                 },
                 _ => JobEvent::Failed {
                     reason: format!("{error:#}"),

@@ -8,7 +8,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream as StdStream;
 use std::path::Path;
 use std::process::Stdio;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
 use izar_common::draft::DraftModel;
@@ -74,6 +76,8 @@ pub struct Process {
     pid: Option<u32>,
     /// The socket and the files of an external engine.
     private: Option<TempDir>,
+    /// Whether an external engine may have had a request.
+    is_exposed: Arc<AtomicBool>,
     /// Whether the model computes in steps. The echo model only waits, for as long as configured,
     /// so its silence means nothing. The worker of an external engine watches that itself.
     steps: bool,
@@ -125,10 +129,11 @@ impl Process {
         if let Some(level) = log_level {
             command.arg("--log-level").arg(level);
         }
+        let is_exposed = Arc::new(AtomicBool::new(false));
         command
             .stdin(Stdio::from(OwnedFd::from(theirs)))
             .stdout(Stdio::null())
-            .stderr(tail.pipe()?);
+            .stderr(tail.pipe(is_exposed.clone())?);
         let child = command.spawn()?;
         // The command still holds the child's end of the socket. As long as this process has it
         // open, the child's death would go unnoticed.
@@ -138,6 +143,7 @@ impl Process {
             pid: child.id(),
             child,
             private,
+            is_exposed,
             steps: false,
             engine: EngineOptions::default(),
             card_timeout,
@@ -168,6 +174,10 @@ impl Process {
     ) -> Result<Ready, String> {
         self.steps = engine.external.is_none() && !matches!(manifest.kind, Kind::Echo { .. });
         self.engine = engine.clone();
+        // These engines also get requests that this agent does not see.
+        let is_follower = engine.group().is_some_and(|group| group.rank > 0);
+        self.is_exposed
+            .store(is_follower || engine.is_attached(), SeqCst);
         let load = ToWorker::Load {
             manifest: manifest.clone(),
             files: files.model,
@@ -266,7 +276,9 @@ impl Process {
         };
         let writing = async {
             loop {
-                if let Err(error) = write(tx, jobs.outgoing().await).await {
+                let outgoing = jobs.outgoing().await;
+                self.is_exposed.store(self.private.is_some(), SeqCst);
+                if let Err(error) = write(tx, outgoing).await {
                     return format!("the worker died: {error}");
                 }
             }

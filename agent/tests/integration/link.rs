@@ -81,6 +81,7 @@ impl Agent {
             cores: 1,
             card_timeout: Duration::from_secs(50),
             card_graphs: true,
+            kernel_report: "/dev/null".into(),
             log_level: None,
         };
         let sources = Sources::default();

@@ -27,6 +27,7 @@ fn options() -> Options {
         cores: 1,
         card_timeout: Duration::from_secs(50),
         card_graphs: true,
+        kernel_report: "/dev/null".into(),
         log_level: Some("debug".into()),
     }
 }

@@ -66,6 +66,8 @@ enum Open {
     Quotes(&'static str),
     /// Number of open brackets.
     Brackets(usize),
+    /// A list of arguments has a line for each.
+    NextLine,
 }
 
 impl Open {
@@ -87,6 +89,7 @@ impl Open {
 fn end(open: &mut Open, text: &str) -> Option<usize> {
     let depth = match open {
         Open::Quotes(quotes) => return text.find(*quotes).map(|at| at + quotes.len()),
+        Open::NextLine => return Some(text.trim_end().len()),
         Open::Brackets(depth) => depth,
     };
     let (mut quote, mut escaped) = (None, false);
@@ -122,6 +125,10 @@ fn line(line: &str, out: &mut String) -> Option<Open> {
     while let Some((at, name)) = named(rest) {
         *out += &words(&rest[..at], hash);
         rest = &rest[at..];
+        if name.starts_with("__") && rest.trim().is_empty() {
+            *out += GONE;
+            return Some(Open::NextLine);
+        }
         if let Some((mut open, begun)) = Open::begins(rest) {
             *out += GONE;
             match end(&mut open, &rest[begun..]) {
@@ -153,7 +160,7 @@ fn line(line: &str, out: &mut String) -> Option<Open> {
     None
 }
 
-/// Finds the name of a secret followed by `=` or `:`. Returns where the value begins, and the name.
+/// Finds the name of a secret followed by `=` or `:`, or a flag for one. Returns where the value begins, and the name.
 fn named(text: &str) -> Option<(usize, String)> {
     let is_name = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
     let lower = text.to_ascii_lowercase();
@@ -168,6 +175,12 @@ fn named(text: &str) -> Option<(usize, String)> {
             let value = after.trim_start_matches(['"', '\'', '\\', ' ', '\t']);
             if value.starts_with(['=', ':']) {
                 let value = value.trim_start_matches(['=', ':', '>', ' ', '\t']);
+                return Some((text.len() - value.len(), name));
+            }
+            if name.starts_with("__") && NAMES.iter().any(|secret| name.ends_with(secret)) {
+                let value = after
+                    .trim_start_matches(['"', '\''])
+                    .trim_start_matches([',', ' ']);
                 return Some((text.len() - value.len(), name));
             }
         }
@@ -275,6 +288,21 @@ mod tests {
 
     fn check(text: &str, expected: &str) {
         assert_eq!(redact(text), expected);
+    }
+
+    #[test]
+    fn the_argument_after_a_flag_for_a_secret_is_removed() {
+        for text in [
+            "vllm --max-tokens 8 --api-key hunter2",
+            "['--max-tokens 8', '--hf-token', 'hunter2']",
+            "[\n \"--api-key\",\n \"hunter2\",\n \"--max-tokens 8\"\n]",
+        ] {
+            let public = redact(text);
+            assert!(
+                !public.contains("hunter2") && public.contains("--max-tokens 8"),
+                "{public}"
+            );
+        }
     }
 
     #[test]

@@ -318,7 +318,7 @@ fn allowed(opener: Role, other: Role, open: Open) -> Option<Direction> {
             Agent,
             Open::Job | Open::Resume | Open::Recall | Open::Logs | Open::Computed,
         )
-        | (Controller, Agent, Open::WatchedJob | Open::Remedy)
+        | (Controller, Agent, Open::WatchedJob | Open::Remedy | Open::Support)
         | (
             Controller,
             Controller,

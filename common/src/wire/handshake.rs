@@ -88,6 +88,8 @@ pub enum Open {
     WatchedJob,
     /// Controller to agent, bidirectional: one order, without an answer (`wire::faults`).
     Remedy,
+    /// Controller to agent, bidirectional: its part of a support bundle (`wire::logs`).
+    Support,
 }
 impl Wire for Open {
     const TYPE: u16 = 3;

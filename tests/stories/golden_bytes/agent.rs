@@ -22,7 +22,9 @@ use izar_common::wire::agent::{
 };
 use izar_common::wire::computed::{self, Computed, ComputedReply, ComputedRequest};
 use izar_common::wire::external::{self, External, Group, Offer, Offers};
-use izar_common::wire::logs::{LogLines, LogRequest, Wanted};
+use izar_common::wire::logs::{
+    Collect, Collected, LogLines, LogRequest, SupportReply, SupportRequest, Wanted, WorkerLines,
+};
 use izar_common::wire::pixels::{Lacking, Part};
 use izar_common::wire::worker::{FromWorker, ToWorker};
 
@@ -265,6 +267,19 @@ pub fn agent(frames: &mut Frames) {
         &LogRequest(Tagged(Wanted { worker })),
     );
     frames.check("log-lines", "plain", &LogLines(vec!["ready".into()]));
+    let request = SupportRequest(Tagged(Collect {
+        with_engine_output: false,
+    }));
+    frames.check("support-request", "plain", &request);
+    let reply = SupportReply(Tagged(Collected {
+        workers: vec![WorkerLines {
+            worker: name("echo.1"),
+            lines: vec!["ready".into()],
+        }],
+        more_workers: 1,
+        kernel_report: Ok("passed".into()),
+    }));
+    frames.check("support-reply", "plain", &reply);
     let turns = vec![job().turn];
     let reply = ComputedReply(Tagged(Computed {
         remembers_ms: 90_000,

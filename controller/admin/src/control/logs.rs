@@ -1,10 +1,11 @@
-//! The last lines of a deployment's workers. Needs no quorum.
+//! The last lines of a deployment's workers, or of an agent's. Needs no quorum.
 
 use axum::Json;
 use axum::extract::{Path, State as Extract};
 use futures_util::future::join_all;
-use izar_admin_types::logs::{Logs, WorkerLog};
-use izar_common::wire::logs::LINES;
+use izar_admin_types::logs::{AgentSupport, Logs, WorkerLog};
+use izar_common::id::NodeId;
+use izar_common::wire::logs::{Collect, LINES};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -17,6 +18,14 @@ use super::orders::in_range;
 #[serde(deny_unknown_fields)]
 pub struct Length {
     lines: Option<u32>,
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Extent {
+    /// Include what external engines have written after their first request.
+    #[serde(default)]
+    engine_output: bool,
 }
 
 /// `name` is a deployment, an alias or one worker.
@@ -64,4 +73,29 @@ pub async fn show(
         }));
     }
     Ok(Json(Logs { workers }))
+}
+
+pub async fn support(
+    Extract(control): Shared,
+    Path(name): Path<String>,
+    asked: Asked<Extent>,
+) -> Result<Json<AgentSupport>, Error> {
+    let agent = NodeId::new(&name).map_err(|error| Error::Invalid(format!("name: {error}")))?;
+    let wanted = Collect {
+        with_engine_output: query(asked)?.engine_output,
+    };
+    let collected = control.parts.agents.collect(&agent, wanted).await;
+    let collected = collected.map_err(|error| Error::Conflict(format!("{error:#}")))?;
+    let workers = collected.workers.into_iter().map(|one| WorkerLog {
+        worker: one.worker,
+        agent: agent.clone(),
+        lines: one.lines,
+        error: None,
+    });
+    Ok(Json(AgentSupport {
+        workers: workers.collect(),
+        more_workers: collected.more_workers,
+        kernel_report_error: collected.kernel_report.as_ref().err().cloned(),
+        kernel_report: collected.kernel_report.ok(),
+    }))
 }

@@ -143,6 +143,7 @@ fn system() -> Vec<Route> {
         put("/v1/routes/{name}/weights", model_routes::set_weights, "Changes the weights of a route's targets"),
         delete("/v1/routes/{name}", model_routes::remove, "Removes a route or an alias"),
         get("/v1/deployments/{name}/logs", logs::show, "Returns the workers' last log lines"),
+        get("/v1/agents/{name}/support", logs::support, "Returns an agent's part of a support bundle"),
         delete("/v1/agents/{name}", agents::forget_agent, "Removes an agent from this controller's list"),
         put("/v1/agents/{name}/standing", agents::set_standing, "Cordons, drains or uncordons an agent"),
         delete("/v1/agents/{name}/workers", agents::evict, "Stops the workers of a draining agent"),

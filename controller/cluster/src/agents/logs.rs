@@ -1,4 +1,4 @@
-//! Asks an agent for the last lines of a worker.
+//! Asks an agent for the last lines of a worker, or for its part of a support bundle.
 
 use std::time::Duration;
 
@@ -6,8 +6,10 @@ use anyhow::{Context, ensure};
 use izar_common::id::{NodeId, WorkerId};
 use izar_common::quic;
 use izar_common::wire::handshake::Open;
-use izar_common::wire::logs::{LogLines, LogRequest, Wanted};
-use izar_common::wire::{Tagged, level};
+use izar_common::wire::logs::{
+    Collect, Collected, LogLines, LogRequest, SupportReply, SupportRequest, Wanted,
+};
+use izar_common::wire::{Tagged, Wire, level};
 
 use super::Agents;
 
@@ -20,20 +22,42 @@ impl Agents {
         agent: &NodeId,
         worker: WorkerId,
     ) -> anyhow::Result<Vec<String>> {
+        let request = LogRequest(Tagged(Wanted { worker }));
+        let LogLines(lines) = self
+            .ask_for_lines(agent, level::SECOND, Open::Logs, request)
+            .await?;
+        Ok(lines)
+    }
+
+    pub async fn collect(&self, agent: &NodeId, wanted: Collect) -> anyhow::Result<Collected> {
+        let request = SupportRequest(Tagged(wanted));
+        let SupportReply(Tagged(collected)) = self
+            .ask_for_lines(agent, level::FOURTH, Open::Support, request)
+            .await?;
+        Ok(collected)
+    }
+
+    async fn ask_for_lines<A: Wire>(
+        &self,
+        agent: &NodeId,
+        level: u16,
+        open: Open,
+        request: impl Wire,
+    ) -> anyhow::Result<A> {
         let connection = self
             .inner
             .roster
             .connection(agent)
             .context("the agent is disconnected; see its journal")?;
         ensure!(
-            connection.level() >= level::SECOND,
-            "the agent's version keeps no lines; see its journal"
+            connection.level() >= level,
+            "the agent's version is too old; see its journal"
         );
         let asking = async {
-            let (mut tx, mut rx) = connection.open_bi(Open::Logs).await?;
-            tx.send(&LogRequest(Tagged(Wanted { worker }))).await?;
+            let (mut tx, mut rx) = connection.open_bi(open).await?;
+            tx.send(&request).await?;
             quic::finish(&mut tx);
-            Ok(rx.expect::<LogLines>().await?.0)
+            Ok(rx.expect().await?)
         };
         tokio::time::timeout(TIMEOUT, asking)
             .await

@@ -1,0 +1,94 @@
+//! The files of a bundle. Whatever is added loses its secrets, and what could not be read is listed.
+
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use izar_common::clock::wall_ms;
+use izar_common::quotes;
+use izar_terminal::redact::redact;
+use serde_json::Value;
+
+/// Folder in the archive that holds all files.
+const FOLDER: &str = "izar-support";
+
+pub struct Archive {
+    /// Whether to keep what external engines have said after their first request.
+    pub has_engine_output: bool,
+    files: Vec<(String, String)>,
+    missing: Vec<String>,
+}
+
+impl Archive {
+    pub fn new(has_engine_output: bool) -> Self {
+        Self {
+            has_engine_output,
+            files: Vec::new(),
+            missing: Vec::new(),
+        }
+    }
+
+    pub fn add(&mut self, name: &str, text: anyhow::Result<String>) {
+        let text = text.unwrap_or_else(|error| {
+            self.note_missing(name, &format!("{error:#}"));
+            format!("not available: {error:#}\n")
+        });
+        self.files.push((name.to_owned(), redact(&text)));
+    }
+
+    pub fn add_json(&mut self, name: &str, value: anyhow::Result<Value>) {
+        let text = value.map(|mut value| {
+            self.strip_all(&mut value);
+            format!("{value:#}\n")
+        });
+        self.add(name, text);
+    }
+
+    pub fn note_missing(&mut self, what: &str, why: &str) {
+        self.missing.push(redact(&format!("{what}: {why}")));
+    }
+
+    /// One message, without an engine's words unless they were asked for.
+    pub fn strip(&self, message: &str) -> String {
+        let stripped = quotes::strip(message).filter(|_| !self.has_engine_output);
+        stripped.unwrap_or_else(|| message.to_owned())
+    }
+
+    pub fn names(&self) -> Vec<&str> {
+        self.files.iter().map(|(name, _)| name.as_str()).collect()
+    }
+
+    pub fn missing(&self) -> &[String] {
+        &self.missing
+    }
+
+    /// Returns the archive's size.
+    pub fn write(&self, path: &Path) -> std::io::Result<u64> {
+        let file = std::fs::File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(path)?;
+        let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
+        for (name, text) in &self.files {
+            let mut header = tar::Header::new_gnu();
+            header.set_mode(0o600);
+            header.set_mtime(wall_ms() / 1000);
+            header.set_size(text.len() as u64);
+            archive.append_data(&mut header, format!("{FOLDER}/{name}"), text.as_bytes())?;
+        }
+        let file = archive.into_inner()?.finish()?;
+        file.sync_all()?;
+        Ok(file.metadata()?.len())
+    }
+
+    fn strip_all(&self, value: &mut Value) {
+        match value {
+            Value::String(text) => *text = self.strip(text),
+            Value::Array(all) => all.iter_mut().for_each(|one| self.strip_all(one)),
+            Value::Object(all) => all.values_mut().for_each(|one| self.strip_all(one)),
+            Value::Null | Value::Bool(_) | Value::Number(_) => {}
+        }
+    }
+}
