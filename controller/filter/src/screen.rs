@@ -109,7 +109,7 @@ impl Screen {
 
     /// Checks a whole text, and returns what may be shown of it.
     pub fn check(mut self, text: &str, findings: &mut Findings) -> String {
-        self.push(text, findings) + &self.finish(findings)
+        self.whole(text, findings)
     }
 
     /// Takes the next piece, and returns the text that may be shown now. Once the findings have a
@@ -133,6 +133,9 @@ impl Screen {
     /// Like [`Screen::finish`], but the text may go on later. A term that spans the gap is still found,
     /// although its beginning has been shown. A number ends at the gap.
     pub fn pause(&mut self, findings: &mut Findings) -> String {
+        if self.is_empty() {
+            return String::new();
+        }
         let mut open = [Vec::new(), Vec::new()];
         if findings.stop.is_none()
             && self
@@ -158,15 +161,29 @@ impl Screen {
     /// Returns a whole text as it is, up to any stop, and its values in the order in which they begin.
     fn collect(mut self, mode: Mode, text: &str, findings: &mut Findings) -> (String, Vec<Found>) {
         self.mode = mode;
-        (self.push(text, findings) + &self.end(findings), self.found)
+        (self.whole(text, findings), self.found)
+    }
+
+    /// Reads the last piece together with the end, so that a short text takes one pass.
+    fn whole(&mut self, text: &str, findings: &mut Findings) -> String {
+        let (most, last) =
+            text.split_at(text.floor_char_boundary(text.len().saturating_sub(PIECE_BYTES)));
+        let shown = self.push(most, findings);
+        self.held.push_str(last);
+        shown + &self.end(findings)
     }
 
     fn end(&mut self, findings: &mut Findings) -> String {
         let mut shown = String::new();
-        if findings.stop.is_none() {
+        if findings.stop.is_none() && !self.is_empty() {
             self.advance(true, findings, &mut shown);
         }
         shown
+    }
+
+    /// Most answers have no reasoning.
+    fn is_empty(&self) -> bool {
+        self.released == 0 && self.held.is_empty()
     }
 
     fn advance(&mut self, is_end: bool, findings: &mut Findings, shown: &mut String) {
@@ -191,7 +208,7 @@ impl Screen {
             self.read_letters(is_end);
             depths = self.search(terms, is_end, &mut matches);
             for (reading, depth) in self.readings().zip(depths) {
-                undecided = undecided.min(reading.first_open(terms, depth, |_, _| true));
+                undecided = reading.first_open(terms, depth, 0..undecided, |_, _| true);
             }
         }
         matches.sort_by_key(Match::order);
@@ -216,11 +233,13 @@ impl Screen {
         }
 
         // Flagged terms and allowed phrases need not be held back while they are incomplete.
-        if let Some(terms) = &wanted.terms {
+        if let Some(terms) = &wanted.terms
+            && undecided < until
+        {
             for (reading, depth) in self.readings().zip(depths) {
-                until = until.min(reading.first_open(terms, depth, |last, term| {
+                until = reading.first_open(terms, depth, undecided..until, |last, term| {
                     self.hides(last.map_or(usize::MAX, |last| last.range().end), term.rule)
-                }));
+                });
             }
         }
         self.release(until, shown);

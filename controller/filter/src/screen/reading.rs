@@ -86,25 +86,30 @@ impl Reading {
     }
 
     /// The first position, among the last `depth` letters, where a `wanted` term may begin that is not
-    /// complete yet. `wanted` also gets the term's last letter, if that has arrived.
+    /// complete yet. `wanted` also gets the term's last letter, if that has arrived. Only positions `within`
+    /// are tried, and the result is at most their end.
     pub fn first_open(
         &self,
         terms: &Terms,
         depth: usize,
+        within: Range<usize>,
         wanted: impl Fn(Option<&Letter>, &Term) -> bool,
     ) -> usize {
         let tail = &self.letters[self.letters.len() - depth..];
-        let folded: Vec<char> = tail.iter().map(|letter| letter.folded).collect();
-        let is_open = |start: &usize| {
-            !tail[*start].is_joined
-                && terms.beginning_with(&folded[*start..]).any(|term| {
-                    let last = tail.get(start + term.letters.len() - 1);
-                    (last.is_none() || self.is_in_word) && wanted(last, term)
-                })
-        };
-        (0..depth)
-            .find(is_open)
-            .map_or(self.read, |start| tail[start].from)
+        for (start, first) in tail.iter().enumerate() {
+            if first.is_joined || !within.contains(&first.from) {
+                continue;
+            }
+            let folded: Vec<char> = tail[start..].iter().map(|letter| letter.folded).collect();
+            let is_open = terms.beginning_with(&folded).any(|term| {
+                let last = tail.get(start + term.letters.len() - 1);
+                (last.is_none() || self.is_in_word) && wanted(last, term)
+            });
+            if is_open {
+                return first.from;
+            }
+        }
+        self.read.min(within.end)
     }
 
     /// Drops the letters before a position.
