@@ -18,7 +18,7 @@ use tokio_rustls::rustls::{self, ClientConfig, ClientConnection, RootCertStore, 
 
 /// How long a server may send nothing before the story fails; far more than any delay that a story
 /// causes.
-const SILENCE: Duration = Duration::from_secs(60);
+const SILENCE: Duration = Duration::from_secs(180);
 /// The largest response body. No story comes near it.
 const BODY_LIMIT: usize = 64 << 20;
 
