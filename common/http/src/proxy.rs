@@ -3,9 +3,12 @@
 //! One proxy serves every scheme, always with `CONNECT`. hyper-util's matcher reads the variables in
 //! another order and has no wildcards, so it would reroute the traffic of existing installations.
 
+use std::net::IpAddr;
+
 use anyhow::{Context, bail, ensure};
 use hyper::{Request, Uri};
 use hyper_util::rt::TokioIo;
+use ipnet::IpNet;
 
 use crate::{Body, Io, Server, USER_AGENT, basic, credentials};
 
@@ -42,6 +45,12 @@ impl Proxy {
         })
     }
 
+    /// Signs in to the proxy with basic authentication.
+    pub fn with_password(mut self, user: &str, password: &str) -> Self {
+        self.authorization = Some(basic(format!("{user}:{password}")));
+        self
+    }
+
     /// The proxy that `HTTPS_PROXY` or a similar variable names.
     pub fn from_environment() -> Option<Self> {
         Self::read(|name| std::env::var(name).ok())
@@ -50,23 +59,18 @@ impl Proxy {
     pub(crate) fn read(variable: impl Fn(&str) -> Option<String>) -> Option<Self> {
         let mut addresses = VARIABLES.split(' ').filter_map(&variable);
         let mut proxy = addresses.find_map(|address| Self::new(&address).ok())?;
-        let exceptions = variable("NO_PROXY").or_else(|| variable("no_proxy"));
+        let exceptions = ["no_proxy", "NO_PROXY"]
+            .into_iter()
+            .filter_map(&variable)
+            .find(|list| !list.is_empty());
         proxy.exceptions = exceptions.unwrap_or_default().to_ascii_lowercase();
         Some(proxy)
     }
 
     pub(crate) fn serves(&self, server: &Server) -> bool {
-        let host = server.url_host().to_ascii_lowercase();
-        let matches = |pattern: &str| {
-            if pattern.starts_with(['*', '.']) {
-                host.ends_with(pattern.trim_start_matches('*'))
-            } else if pattern.ends_with(['*', '.']) {
-                host.starts_with(pattern.trim_end_matches('*'))
-            } else {
-                host == pattern
-            }
-        };
-        !self.is_socks && !self.exceptions.split(',').any(matches)
+        let host = server.host.trim_end_matches('.').to_ascii_lowercase();
+        let mut entries = self.exceptions.split([',', ' ', '\t']);
+        !self.is_socks && !entries.any(|entry| covers(entry, &host))
     }
 
     /// Turns a connection to the proxy into one to `server`.
@@ -97,4 +101,25 @@ impl Proxy {
         let (tunnel, ()) = tokio::try_join!(upgrade, drive)?;
         Ok(Box::new(TokioIo::new(tunnel)))
     }
+}
+
+/// Whether an entry of `NO_PROXY` names a host. As in curl, a name covers its subdomains, an address or a network
+/// covers only addresses, and no name is resolved. `*.example`, `10.*` and `10.` work too.
+fn covers(entry: &str, host: &str) -> bool {
+    if let Some(end) = entry.strip_prefix('*') {
+        return host.ends_with(end);
+    }
+    if let Some(start) = entry.strip_suffix('*') {
+        return host.starts_with(start);
+    }
+    if let Ok(address) = host.parse::<IpAddr>() {
+        return entry.trim_matches(['[', ']']).parse::<IpAddr>() == Ok(address)
+            || entry
+                .parse::<IpNet>()
+                .is_ok_and(|network| network.contains(&address))
+            || (entry.ends_with('.') && host.starts_with(entry));
+    }
+    let domain = entry.trim_matches('.');
+    let rest = host.strip_suffix(domain).filter(|_| !domain.is_empty());
+    rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }

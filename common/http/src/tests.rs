@@ -294,12 +294,17 @@ fn the_environment_names_a_proxy_and_its_exceptions() {
         "ALL_PROXY" => Some(String::new()),
         "https_proxy" => Some("first:1".into()),
         "HTTP_PROXY" => Some("second:2".into()),
-        "no_proxy" => Some("Exact,.a,*.b,10.*,[::1]".into()),
+        "no_proxy" => Some("Exact,.a,*.b,10.*,[::1], dot., 192.0.2.0/25,,fd00::/8,2.200".into()),
         _ => None,
     });
     let proxy = proxy.unwrap();
     assert_eq!(proxy.server.to_string(), "first:1");
     let serves = |host: &str| proxy.serves(&Server::of(&host.parse().unwrap()));
-    assert!(!"exact x.a x.B 10.0.0.1 [::1]".split(' ').any(serves));
-    assert!("x.exact a 110.0.0.1".split(' ').all(serves));
+    let direct = "exact x.exact exact. a x.a x.B x.dot 10.0.0.1 [::1] [0::1] 192.0.2.127 [fd00::7]";
+    for host in direct.split(' ') {
+        assert!(!serves(host), "{host}");
+    }
+    for host in "inexact exact.x dot.x 110.0.0.1 192.0.2.200 [fe00::7]".split(' ') {
+        assert!(serves(host), "{host}");
+    }
 }
