@@ -1,5 +1,6 @@
 //! `izar providers`: which projects may reach which hosted services.
 
+mod trial;
 pub mod unmasked;
 
 use clap::Subcommand;
@@ -12,6 +13,11 @@ use crate::{Common, show};
 pub enum Command {
     /// List the providers in the controller's settings, and the projects that may reach them
     List,
+    /// Check the network, the key, each model and what it supports, with up to six fixed questions that the provider bills
+    Test {
+        /// A provider, or one model as PROVIDER/MODEL; by default, all
+        provider: Option<String>,
+    },
     /// Let a project's messages leave the site for a provider; this replaces its earlier permission
     Allow {
         /// Name of the provider
@@ -41,6 +47,7 @@ pub async fn run(command: Option<Command>, common: &Common) -> anyhow::Result<()
     };
     let all: Vec<ProviderInfo> = match command.unwrap_or(Command::List) {
         Command::List => common.admin().get(&common.listing("/v1/providers")).await?,
+        Command::Test { provider } => return trial::run(provider.as_deref(), common).await,
         Command::Allow {
             provider,
             project,

@@ -19,10 +19,10 @@ pub enum Command {
     Set {
         /// The name that clients send as the model
         name: String,
-        /// Deployments with their weights, such as `prod=90 next=10`, or one model without a weight
+        /// Deployments or hosted models with their weights, such as `prod=90 next=10`, or one model without a weight
         #[arg(required = true)]
         targets: Vec<String>,
-        /// A model that takes the requests which a target cannot; repeat it for more, a hosted one last
+        /// A model that takes the requests which a target cannot; repeat it for more
         #[arg(long, value_name = "MODEL", value_delimiter = ',')]
         fallback: Vec<DeploymentId>,
     },

@@ -458,6 +458,9 @@ pub struct Usage {
     /// The sum of the [`JobEvent::Drafted`] events, for the client. It is not stored.
     #[serde(skip)]
     pub drafted: Drafted,
+    /// A hosted model has not reported all of it. This is for the client; the audit trail has a record of its own.
+    #[serde(skip)]
+    pub is_estimate: bool,
 }
 
 /// How probable a token was in the model's own distribution, as natural logarithms.

@@ -174,6 +174,7 @@ fn each_library_has_one_home() {
                 "tests/tools/acceptance",
             ],
         ),
+        ("boon", &["controller/hosted/src/schema"]),
         ("lettre", &["controller/admin/src/alerts/mail"]),
         ("opentelemetry", &["controller/cluster/src/traces"]),
         ("opentelemetry_sdk", &["controller/cluster/src/traces"]),
@@ -265,6 +266,7 @@ fn each_library_has_one_home() {
         (
             "ipnet",
             &[
+                "common/http/src/proxy",
                 "controller/state/src/access/policy",
                 "controller/config/src/api/proxies",
             ],

@@ -47,13 +47,14 @@ pub fn table(report: &Usage, is_monthly: bool) -> String {
             row.push(name);
         }
     }
+    headers.extend(add_estimates(report, &mut rows).then_some("ESTIMATED"));
     show::table(&headers, &rows)
 }
 
 /// The row of totals carries the warnings, so that they reach whoever gets the file.
 pub fn csv(report: &Usage, is_monthly: bool, keys: &[KeyView]) -> anyhow::Result<String> {
     let period = if is_monthly { "month" } else { "day" };
-    let columns = [
+    let mut columns = vec![
         period,
         "tenant",
         "project",
@@ -99,7 +100,23 @@ pub fn csv(report: &Usage, is_monthly: bool, keys: &[KeyView]) -> anyhow::Result
     for (row, cells) in rows.iter_mut().zip(names.chain([total])) {
         row.extend(cells);
     }
+    columns.extend(add_estimates(report, &mut rows).then_some("estimated_tokens"));
     Ok(sheet::header(&columns) + &sheet::lines(&rows)?)
+}
+
+/// Adds a column if the report has estimates, and returns whether it has.
+fn add_estimates(report: &Usage, rows: &mut [Vec<String>]) -> bool {
+    let tokens = report
+        .usage
+        .iter()
+        .map(|line| line.estimated_tokens.unwrap_or(0));
+    let total: u64 = tokens.clone().sum();
+    if total > 0 {
+        for (row, tokens) in rows.iter_mut().zip(tokens.chain([total])) {
+            row.push(tokens.to_string());
+        }
+    }
+    total > 0
 }
 
 fn project_name(report: &Usage, line: &UsageLine) -> String {

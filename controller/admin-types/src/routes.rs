@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub struct SetRoute {
     pub targets: Vec<RouteTarget>,
     pub fallbacks: Vec<DeploymentId>,
-    /// A hosted model, as `provider/model`. It may also be given as the only target, or as the last fall-back.
+    /// A hosted model, as `provider/model`. It is tried last. Targets and fall-backs may be hosted too.
     pub hosted: Option<DeploymentId>,
 }
 
@@ -37,6 +37,9 @@ pub struct RouteInfo {
     pub targets: Vec<RouteTarget>,
     pub fallbacks: Vec<DeploymentId>,
     pub hosted: Option<DeploymentId>,
+    /// The targets and fall-backs that are hosted models.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub also_hosted: Vec<DeploymentId>,
     /// For each model. An alias has none.
     pub traffic: Vec<RouteTraffic>,
 }
@@ -45,7 +48,7 @@ pub struct RouteInfo {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct RouteTraffic {
     pub model: DeploymentId,
-    /// Not known of a hosted model, unless this controller's settings lack it.
+    /// Not known of a hosted model, unless it is probed, or this controller's settings lack it.
     pub ready: Option<bool>,
     pub requests: u64,
     pub errors: u64,
@@ -63,6 +66,38 @@ pub struct ProviderInfo {
     pub models: Vec<DeploymentId>,
     /// Those that may reach it.
     pub projects: Vec<ProviderProject>,
+    /// Whether its settings allow plain HTTP to another host.
+    #[serde(default)]
+    pub allow_http: bool,
+    /// Absent if it is not probed.
+    pub probe_interval_s: Option<u32>,
+    /// The models whose last probe from this controller has failed, each with the cause.
+    #[serde(default)]
+    pub failing: BTreeMap<DeploymentId, String>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct TestProvider {
+    /// As `provider/model`.
+    pub model: DeploymentId,
+}
+
+/// What a controller has found by sending fixed questions to a hosted model.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct ProviderTrial {
+    pub model: DeploymentId,
+    /// Whether it answers plain chats. If not, the last check says why.
+    pub works: bool,
+    pub checks: Vec<ProviderCheck>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct ProviderCheck {
+    /// Such as `network`, `proxy`, `certificate`, `key`, `model` or `tools`.
+    pub check: String,
+    /// Absent if it has passed.
+    pub problem: Option<String>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

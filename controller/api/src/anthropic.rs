@@ -10,7 +10,7 @@ use izar_common::chat::{Finish, Usage};
 use izar_gateway::dialect::{Dialect, Proof};
 use izar_gateway::response::status_code;
 use izar_gateway::{body, headers};
-use izar_inference::error::Error;
+use izar_inference::error::{Error, Fault};
 use izar_inference::input::Request;
 use izar_inference::output::{self, Answer, Choice, Ending, Events, Head};
 use serde::Serialize;
@@ -120,6 +120,10 @@ fn message(error: &Error) -> String {
             *context,
             " (the rest was not counted)",
         ),
+        Error::Provider {
+            fault: Fault::TooLong { context, prompt },
+            ..
+        } => (*prompt as usize, *context, " (both are estimates)"),
         _ => return error.to_string(),
     };
     // A prompt that fills the context exactly leaves no room for an answer.

@@ -292,6 +292,8 @@ struct UsageOut {
     /// DeepSeek's names for the cached tokens of the prompt, and for the others.
     prompt_cache_hit_tokens: u32,
     prompt_cache_miss_tokens: u32,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    estimated: bool,
 }
 
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -317,6 +319,7 @@ impl From<Usage> for UsageOut {
             completion_tokens,
             reasoning_tokens,
             drafted,
+            is_estimate,
         } = usage;
         Self {
             prompt_tokens,
@@ -330,6 +333,7 @@ impl From<Usage> for UsageOut {
             total_tokens: prompt_tokens + completion_tokens,
             prompt_cache_hit_tokens: cached_tokens,
             prompt_cache_miss_tokens: prompt_tokens.saturating_sub(cached_tokens),
+            estimated: is_estimate,
         }
     }
 }

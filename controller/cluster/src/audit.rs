@@ -5,6 +5,7 @@
 
 mod brief;
 mod calls;
+pub mod estimates;
 pub mod export;
 pub mod fetch;
 pub mod index;

@@ -149,12 +149,12 @@ impl Config {
         .chain(config.traces.as_mut().map(|traces| &mut traces.ca))
         .chain(config.guards.values_mut().flat_map(guards::Settings::files))
         .chain(config.cache.redis_password_file.as_mut())
-        .chain(
-            config
-                .providers
-                .values_mut()
-                .flat_map(|one| one.secret_file.iter_mut().chain([&mut one.ca])),
-        )
+        .chain(config.providers.values_mut().flat_map(|one| {
+            one.secret_file
+                .iter_mut()
+                .chain(&mut one.proxy_password_file)
+                .chain([&mut one.ca])
+        }))
         .chain(config.kms.as_mut().map(|kms| &mut kms.pin_file))
         .chain(
             config

@@ -7,13 +7,16 @@ use izar_common::id::{DeploymentId, NodeId};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+/// The value of `proxy` that ignores the environment's.
+pub const NO_PROXY: &str = "none";
+
 /// `[providers.NAME]` in the configuration.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    /// The part before `/chat/completions`, such as `https://api.deepseek.com`. Only loopback may use `http://`.
+    /// The part before `/chat/completions`, such as `https://api.deepseek.com`. Beyond loopback, `http://` needs `allow_http`.
     pub url: String,
-    /// How it spells thinking and the answer's limit: `deepseek`, `openai`, or `vllm` (also for SGLang and llama.cpp).
+    /// Its dialect: `deepseek`, `bailian`, `volcengine`, `siliconflow`, `azure`, `openai`, or `vllm` (also for SGLang and llama.cpp).
     pub flavor: Flavor,
     /// The models that routes may use, as the provider names them.
     pub models: Vec<String>,
@@ -24,7 +27,7 @@ pub struct Settings {
     #[serde(default = "crate::system_ca")]
     #[schemars(extend("format" = "path"))]
     pub ca: PathBuf,
-    /// The context length that lists of models show, and that limits retrieved passages. Default 65,536.
+    /// The context length that lists of models show, and that limits retrieved passages and shortened conversations. Default 65,536.
     #[serde(default = "default::<65_536>")]
     pub context: u32,
     /// The longest answer that is asked for, from 1 to 1,000,000. Default 8,192.
@@ -36,6 +39,21 @@ pub struct Settings {
     /// Whether its models read images. Default: false.
     #[serde(default)]
     pub images: bool,
+    /// The tokens that an image reserves, from 1 to 1,000,000. An estimate counts a quarter of them. Default 4,096.
+    #[serde(default = "default::<4_096>")]
+    pub image_tokens: u32,
+    /// Allows `http://` to another host, so that prompts, answers and the key cross the network unencrypted. Default: false.
+    #[serde(default)]
+    pub allow_http: bool,
+    /// How often this controller sends each model a short fixed question, from 1 to 86,400. Default: never.
+    pub probe_interval_s: Option<u32>,
+    /// An HTTP proxy for this provider alone, such as `http://proxy.example:3128`, or `none`. Default: the environment's, for `https://`.
+    pub proxy: Option<String>,
+    /// The user for the proxy's basic authentication. Default: none.
+    pub proxy_user: Option<String>,
+    /// A file with that user's password. Default: none.
+    #[schemars(extend("format" = "path"))]
+    pub proxy_password_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -44,6 +62,10 @@ pub enum Flavor {
     Deepseek,
     Openai,
     Vllm,
+    Bailian,
+    Volcengine,
+    Siliconflow,
+    Azure,
 }
 
 fn default<const N: u32>() -> u32 {
@@ -66,6 +88,7 @@ impl Settings {
                 .ends_with("/chat/completions"),
             "url: leave out /chat/completions"
         );
+        self.check_proxy()?;
         ensure!(!self.models.is_empty(), "models: name at least one");
         let mut names = Vec::new();
         for model in &self.models {
@@ -77,12 +100,40 @@ impl Settings {
             ("context", self.context, 256, 100_000_000),
             ("max_answer_tokens", self.max_answer_tokens, 1, 1_000_000),
             ("silence_ms", self.silence_ms, 100, 1_800_000),
+            ("image_tokens", self.image_tokens, 1, 1_000_000),
+            (
+                "probe_interval_s",
+                self.probe_interval_s.unwrap_or(1),
+                1,
+                86_400,
+            ),
         ] {
             ensure!(
                 (least..=most).contains(&value),
                 "{key}: {value} is not from {least} to {most}"
             );
         }
+        Ok(())
+    }
+
+    fn check_proxy(&self) -> anyhow::Result<()> {
+        let proxy = self.proxy.as_deref().filter(|proxy| *proxy != NO_PROXY);
+        ensure!(
+            proxy.is_none_or(|url| !url.contains('@')),
+            "proxy: it must have no user or password; use proxy_user and proxy_password_file"
+        );
+        ensure!(
+            proxy.is_none_or(|url| url.starts_with("http://") || url.starts_with("https://")),
+            "proxy: it must begin with http:// or https://, or be `{NO_PROXY}`"
+        );
+        ensure!(
+            self.proxy_user.is_some() == self.proxy_password_file.is_some(),
+            "proxy_user and proxy_password_file: set both or neither"
+        );
+        ensure!(
+            proxy.is_some() || self.proxy_user.is_none(),
+            "proxy_user: it needs proxy"
+        );
         Ok(())
     }
 }

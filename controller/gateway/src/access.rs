@@ -64,6 +64,7 @@ impl Access {
             "idempotent-replayed",
             "x-izar-cache",
             "x-izar-audit",
+            "x-izar-usage",
             crate::headers::OMITTED,
         ]
         .map(HeaderName::from_static);

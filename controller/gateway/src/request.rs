@@ -52,6 +52,8 @@ pub mod vectors;
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// `true`: the client wants event ids as `id:` lines instead of in the JSON.
 const EVENT_IDS: HeaderName = HeaderName::from_static("x-izar-event-ids");
+/// Marks an answer whose provider has not reported its usage.
+const USAGE: HeaderName = HeaderName::from_static("x-izar-usage");
 /// Marks the answer to a repeated request.
 const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 
@@ -390,7 +392,13 @@ async fn respond_by_model(
         response
     } else {
         let answer = gateway.inference.answer(admitted).await?;
-        json(dialect.answer(&head, &answer))
+        let mut response = json(dialect.answer(&head, &answer));
+        if answer.usage.is_estimate {
+            response
+                .headers_mut()
+                .insert(USAGE, HeaderValue::from_static("estimated"));
+        }
+        response
     };
     let headers = response.headers_mut();
     headers.insert(REQUEST_ID, request_id(head.turn));

@@ -1,14 +1,17 @@
 //! Writes the body of a request. Nothing leaves the site that is not listed here. Pure.
 
+mod adapt;
+
 use std::collections::HashMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use izar_common::chat::{Conversation, Message, Role, Tool, ToolChoice};
 use izar_common::image::Source;
-use izar_config::providers::Flavor;
 use serde_json::{Map, Value, json};
 
 use crate::Model;
+use crate::estimate::Estimate;
+use crate::flavor::Thoughts;
 
 /// The fields that a refusal may be about, the more telling ones first.
 pub(crate) const FIELDS: &[&str] = &[
@@ -22,6 +25,12 @@ pub(crate) const FIELDS: &[&str] = &[
     "max_tokens",
     "temperature",
     "top_p",
+    "top_k",
+    "min_p",
+    "repetition_penalty",
+    "parallel_tool_calls",
+    "stream_options",
+    "enable_thinking",
     "frequency_penalty",
     "presence_penalty",
     "thinking",
@@ -29,7 +38,6 @@ pub(crate) const FIELDS: &[&str] = &[
     "seed",
     "stop",
     "messages",
-    "model",
 ];
 
 /// What a hosted model is asked. `None` leaves a choice to the provider.
@@ -42,6 +50,9 @@ pub struct Chat<'a> {
     pub stops: &'a [String],
     pub temperature: Option<f32>,
     pub top_p: Option<f32>,
+    pub top_k: Option<u32>,
+    pub min_p: Option<f32>,
+    pub repetition_penalty: Option<f32>,
     pub frequency_penalty: Option<f32>,
     pub presence_penalty: Option<f32>,
     pub seed: Option<u64>,
@@ -51,7 +62,7 @@ pub struct Chat<'a> {
 /// The form that an answer must have.
 pub enum Format {
     JsonObject,
-    JsonSchema(Value),
+    JsonSchema { schema: Value, is_strict: bool },
 }
 
 #[derive(Debug, Default)]
@@ -63,31 +74,58 @@ pub struct Thinking {
 /// A body that lacks only the answer's limit, which may depend on its size.
 pub struct Body {
     json: Vec<u8>,
-    flavor: Flavor,
+    limit_field: &'static str,
+    /// The most tokens that the prompt can have: one for each byte of text, and a fixed number for each image.
+    pub reserved_tokens: u32,
+    pub estimate: Estimate,
+    pub changes: Changes,
 }
 
+/// The fields that were adapted, each with how.
+pub type Changes = Vec<(&'static str, &'static str)>;
+
 impl Body {
-    pub fn new(model: &Model, chat: &Chat<'_>) -> Self {
-        let flavor = model.settings.flavor;
-        let mut ids = CallIds::default();
-        let messages = chat.conversation.messages.iter();
+    /// The error is a field that the provider cannot honour while it thinks.
+    pub fn new(model: &Model, chat: &Chat<'_>) -> Result<Self, &'static str> {
+        let (rules, conversation) = (&model.rules, chat.conversation);
+        let (mut ids, mut changes) = (CallIds::default(), Changes::new());
+        let has_tools = !conversation.tools.is_empty()
+            || conversation
+                .messages
+                .iter()
+                .any(|one| !one.calls.is_empty());
+        let thoughts = match rules.earlier_thoughts {
+            Thoughts::Required if !has_tools => Thoughts::IfKnown,
+            thoughts => thoughts,
+        };
+        let mut messages: Vec<_> = conversation
+            .messages
+            .iter()
+            .map(|one| message(one, thoughts, &mut ids))
+            .collect();
+        adapt::join_calls(&mut messages, &mut changes);
         let mut body = json!({
             "model": model.id,
-            "messages": Value::from_iter(messages.map(|one| message(one, flavor, &mut ids))),
             "stream": true,
             "stream_options": {"include_usage": true},
             "temperature": chat.temperature.and_then(decimal),
             "top_p": chat.top_p.and_then(decimal),
             "frequency_penalty": chat.frequency_penalty.and_then(decimal),
             "presence_penalty": chat.presence_penalty.and_then(decimal),
-            // Providers take signed numbers.
-            "seed": chat.seed.map(u64::cast_signed),
+            "top_k": chat.top_k,
+            "min_p": chat.min_p.and_then(decimal),
+            "repetition_penalty": chat.repetition_penalty.and_then(decimal),
+            // llama.cpp's name for it.
+            "repeat_penalty": chat.repetition_penalty.and_then(decimal),
+            // Some providers take signed numbers, and others unsigned ones.
+            "seed": chat.seed.map(|seed| seed & (u64::MAX >> 1)),
             "stop": Some(chat.stops).filter(|stops| !stops.is_empty()),
-            "response_format": chat.format.as_ref().map(format),
-            "reasoning_effort": chat.thinking.effort,
         });
-        if !chat.conversation.tools.is_empty() {
-            body["tools"] = chat.conversation.tools.iter().map(tool).collect();
+        body["messages"] = messages.into();
+        if !conversation.tools.is_empty() {
+            let mut tools: Vec<_> = conversation.tools.iter().map(tool).collect();
+            adapt::tools(&mut tools, rules, &mut changes);
+            body["tools"] = tools.into();
             body["parallel_tool_calls"] = (!chat.parallel_calls).then_some(false).into();
             body["tool_choice"] = match chat.tool_choice {
                 ToolChoice::Auto => Value::Null,
@@ -95,34 +133,30 @@ impl Body {
                 ToolChoice::Named(name) => json!({"type": "function", "function": {"name": name}}),
             };
         }
-        match (chat.thinking.is_on, flavor) {
-            (None, _) => {}
-            (Some(true), Flavor::Deepseek) => body["thinking"] = json!({"type": "enabled"}),
-            (Some(false), Flavor::Deepseek) => body["thinking"] = json!({"type": "disabled"}),
-            (Some(on), Flavor::Vllm) => {
-                body["chat_template_kwargs"] = json!({"enable_thinking": on, "thinking": on})
-            }
-            (Some(true), Flavor::Openai) => {
-                body["reasoning_effort"] = chat.thinking.effort.unwrap_or("medium").into()
-            }
-            (Some(false), Flavor::Openai) => body["reasoning_effort"] = "none".into(),
+
+        let mut estimate = Estimate::of_chat(conversation, model.settings.image_tokens);
+        if let Some(format) = &chat.format
+            && let Some(instruction) = adapt::format(&mut body, format, rules, &mut changes)
+        {
+            adapt::instruct(&mut body, &instruction);
+            estimate.add(&instruction);
         }
+        adapt::thinking(&mut body, &chat.thinking, rules, &mut changes)?;
         if let Some(fields) = body.as_object_mut() {
             fields.retain(|_, value| !value.is_null());
         }
         let json = body.to_string().into_bytes();
-        Self { json, flavor }
-    }
-
-    pub fn bytes(&self) -> usize {
-        self.json.len()
+        Ok(Self {
+            reserved_tokens: reservation(json.len(), conversation, model.settings.image_tokens),
+            json,
+            limit_field: rules.limit,
+            estimate,
+            changes,
+        })
     }
 
     pub fn with_limit(mut self, max_tokens: u32) -> Vec<u8> {
-        let name = match self.flavor {
-            Flavor::Openai => "max_completion_tokens",
-            Flavor::Deepseek | Flavor::Vllm => "max_tokens",
-        };
+        let name = self.limit_field;
         // The closing brace.
         self.json.pop();
         self.json
@@ -142,7 +176,23 @@ impl<'a> CallIds<'a> {
     }
 }
 
-fn message<'a>(message: &'a Message, flavor: Flavor, ids: &mut CallIds<'a>) -> Value {
+fn reservation(body_bytes: usize, conversation: &Conversation, image_tokens: u32) -> u32 {
+    let mut tokens = body_bytes;
+    for image in conversation
+        .messages
+        .iter()
+        .flat_map(|one| &one.attachments)
+    {
+        if let Source::Data(file) = &image.source {
+            let base64_bytes = file.len().div_ceil(3) * 4;
+            tokens = tokens.saturating_sub(base64_bytes) + image_tokens as usize;
+        }
+    }
+    // The answer's limit is added to it.
+    tokens.min(u32::MAX as usize / 2) as u32
+}
+
+fn message<'a>(message: &'a Message, thoughts: Thoughts, ids: &mut CallIds<'a>) -> Value {
     let role = match message.role {
         Role::System | Role::Developer => "system",
         Role::User => "user",
@@ -160,12 +210,11 @@ fn message<'a>(message: &'a Message, flavor: Flavor, ids: &mut CallIds<'a>) -> V
         });
         written["tool_calls"] = calls.collect();
     }
-    match (flavor, &message.reasoning) {
-        (Flavor::Deepseek | Flavor::Vllm, Some(thoughts)) => {
+    match (thoughts, &message.reasoning) {
+        (Thoughts::IfKnown | Thoughts::Required, Some(thoughts)) => {
             written["reasoning_content"] = thoughts.as_str().into()
         }
-        // While it thinks, DeepSeek refuses calls without this field, and another model may have made them.
-        (Flavor::Deepseek, None) if !message.calls.is_empty() => {
+        (Thoughts::Required, None) if message.role == Role::Assistant => {
             written["reasoning_content"] = "".into()
         }
         _ => {}
@@ -198,16 +247,6 @@ fn tool(tool: &Tool) -> Value {
     let given = listed.map(|name| (name.to_owned(), tool.definition["function"][name].clone()));
     let function: Map<_, _> = given.filter(|(_, value)| !value.is_null()).collect();
     json!({"type": "function", "function": function})
-}
-
-fn format(format: &Format) -> Value {
-    match format {
-        Format::JsonObject => json!({"type": "json_object"}),
-        // Izar's own models always keep a schema, so a provider that cannot must refuse it.
-        Format::JsonSchema(schema) => {
-            json!({"type": "json_schema", "json_schema": {"name": "answer", "strict": true, "schema": schema}})
-        }
-    }
 }
 
 /// The number as the client wrote it. Widening 0.7 would give 0.699999988079071.

@@ -9,11 +9,18 @@ use izar_common::chat::Usage;
 use izar_text::reply::Kind;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use serde_json::Value;
 
+use super::estimate::Estimate;
+
+/// An answer may have this many bytes for each token of its limit. The longest tokens have about as many.
+pub const TOKEN_BYTES: usize = 128;
 /// The longest line. Some gateways send a whole answer as one event.
 const LINE_BYTES: usize = 4 << 20;
 /// The most tool calls of an answer.
 const CALLS: usize = 128;
+/// Parts of a `finish_reason` that mean that the answer is not whole.
+const FAILURES: [&str; 6] = ["error", "abort", "cancel", "fail", "timeout", "interrupt"];
 
 /// What an event adds to the answer.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -23,8 +30,6 @@ pub struct Update {
     pub bytes: usize,
     /// Set in the last one.
     pub end: Option<End>,
-    /// Set in the last one, if the provider has reported it.
-    pub usage: Option<Usage>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,6 +54,10 @@ pub enum Error {
     BrokenCall,
     #[error("called a tool that the request does not offer")]
     UnknownTool,
+    #[error("did not call the tool that `tool_choice` demands")]
+    NoCall,
+    #[error("sent an answer that does not conform to its schema")]
+    OffSchema,
     #[error("sent a much longer answer than was asked for")]
     TooLarge,
 }
@@ -63,7 +72,12 @@ pub struct Reader {
     is_closed: bool,
     calls: Vec<Call>,
     end: Option<End>,
-    usage: Option<Usage>,
+    /// What the provider has counted so far. A zero means that it has not said.
+    reported: Usage,
+    /// The part of the answer that has arrived since.
+    unreported: Estimate,
+    /// The event behind [`Error::Reported`]. It can quote the prompt.
+    pub error: Vec<u8>,
 }
 
 #[derive(Default)]
@@ -77,14 +91,18 @@ struct Call {
 #[derive(Deserialize)]
 struct Event {
     choices: Option<Vec<Choice>>,
-    usage: Option<Reported>,
+    usage: Option<Value>,
+    x_groq: Option<Value>,
     error: Option<IgnoredAny>,
+    /// Some errors are not wrapped.
+    code: Option<IgnoredAny>,
 }
 
 #[derive(Deserialize)]
 struct Choice {
     delta: Option<Delta>,
     finish_reason: Option<String>,
+    usage: Option<Value>,
 }
 
 #[derive(Default, Deserialize)]
@@ -94,6 +112,7 @@ struct Delta {
     reasoning_content: Option<String>,
     reasoning: Option<String>,
     tool_calls: Option<Vec<CallDelta>>,
+    usage: Option<Value>,
 }
 
 #[derive(Deserialize)]
@@ -107,21 +126,6 @@ struct CallDelta {
 struct Function {
     name: Option<String>,
     arguments: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct Reported {
-    prompt_tokens: Option<u64>,
-    completion_tokens: Option<u64>,
-    prompt_cache_hit_tokens: Option<u64>,
-    prompt_tokens_details: Option<Details>,
-    completion_tokens_details: Option<Details>,
-}
-
-#[derive(Deserialize)]
-struct Details {
-    cached_tokens: Option<u64>,
-    reasoning_tokens: Option<u64>,
 }
 
 impl Reader {
@@ -141,9 +145,25 @@ impl Reader {
         self.end.is_some()
     }
 
+    /// What the answer has used so far, and how many of these tokens are estimates.
+    pub fn usage(&self, prompt: Estimate) -> (Usage, u32) {
+        let mut usage = self.reported;
+        let mut estimated = self.unreported.tokens();
+        usage.completion_tokens = usage.completion_tokens.saturating_add(estimated);
+        if usage.prompt_tokens == 0 {
+            usage.prompt_tokens = prompt.tokens();
+            estimated = estimated.saturating_add(usage.prompt_tokens);
+        }
+        (usage, estimated)
+    }
+
     /// Returns the next update, or `None` if that needs more bytes.
     pub fn update(&mut self) -> Result<Option<Update>, Error> {
         while let Some(line) = self.line()? {
+            if let Some(error) = line.strip_prefix(b"error:") {
+                self.error = error.to_vec();
+                return Err(Error::Reported);
+            }
             let Some(data) = line.strip_prefix(b"data:") else {
                 let ignored: [&[u8]; 4] = [b":", b"event:", b"id:", b"retry:"];
                 if line.is_empty() || ignored.iter().any(|start| line.starts_with(start)) {
@@ -182,15 +202,63 @@ impl Reader {
 
     fn event(&mut self, json: &[u8]) -> Result<Update, Error> {
         let event: Event = serde_json::from_slice(json).map_err(|_| Error::Unreadable)?;
-        if event.error.is_some() {
-            return Err(Error::Reported);
-        }
-        self.usage = event.usage.and_then(Reported::usage).or(self.usage);
-        let mut update = Update::default();
-        let Some(choice) = event.choices.into_iter().flatten().next() else {
-            return Ok(update);
+        let mut choice = event.choices.into_iter().flatten().next();
+        let is_error = event.error.is_some()
+            || (event.code.is_some() && choice.is_none() && event.usage.is_none());
+        let reports = [
+            choice
+                .as_mut()
+                .and_then(|one| one.delta.as_mut()?.usage.take()),
+            choice.as_mut().and_then(|one| one.usage.take()),
+            event.x_groq.and_then(|more| more.get("usage").cloned()),
+            event.usage,
+        ];
+        let update = if is_error {
+            self.error = json.to_vec();
+            Err(Error::Reported)
+        } else {
+            choice.map_or_else(|| Ok(Update::default()), |choice| self.choice(choice))
         };
+        // A report includes the text of its own event.
+        reports
+            .iter()
+            .flatten()
+            .for_each(|report| self.note_usage(report));
+        update
+    }
 
+    /// Takes the numbers that make sense. A report in another shape is no reason to fail the answer.
+    fn note_usage(&mut self, report: &Value) {
+        let count = |paths: &[&str]| {
+            let mut given = paths
+                .iter()
+                .filter_map(|path| report.pointer(path)?.as_u64());
+            let tokens = given.find(|tokens| *tokens > 0)?;
+            Some(u32::try_from(tokens).unwrap_or(u32::MAX))
+        };
+        let usage = &mut self.reported;
+        if let Some(tokens) = count(&["/prompt_tokens", "/input_tokens"]) {
+            usage.prompt_tokens = tokens;
+        }
+        if let Some(tokens) = count(&["/completion_tokens", "/output_tokens"]) {
+            usage.completion_tokens = tokens;
+            self.unreported = Estimate::default();
+        }
+        let cached = [
+            "/prompt_tokens_details/cached_tokens",
+            "/prompt_cache_hit_tokens",
+            "/cached_tokens",
+        ];
+        if let Some(tokens) = count(&cached) {
+            usage.cached_tokens = tokens;
+        }
+        if let Some(tokens) = count(&["/completion_tokens_details/reasoning_tokens"]) {
+            usage.reasoning_tokens = tokens;
+        }
+    }
+
+    fn choice(&mut self, choice: Choice) -> Result<Update, Error> {
+        let mut update = Update::default();
         let delta = choice.delta.unwrap_or_default();
         let texts = [
             (
@@ -202,6 +270,7 @@ impl Reader {
         for (kind, text) in texts {
             if let Some(text) = given(text) {
                 update.bytes += text.len();
+                self.unreported.add(&text);
                 update.pieces.push((kind, text));
             }
         }
@@ -209,13 +278,18 @@ impl Reader {
             update.bytes += self.add_to_call(part)?;
         }
         if let Some(reason) = given(choice.finish_reason) {
-            self.end = Some(match reason.as_str() {
+            self.end = Some(match reason.to_ascii_lowercase().as_str() {
                 "tool_calls" if self.calls.is_empty() => return Err(Error::BrokenCall),
-                "stop" | "eos" | "tool_calls" => End::Stop,
-                "length" => End::Length,
-                "content_filter" | "sensitive" => End::Filtered,
+                "length" | "max_tokens" | "model_length" | "model_context_window_exceeded" => {
+                    End::Length
+                }
+                "content_filter" | "sensitive" | "safety" => End::Filtered,
                 "insufficient_system_resource" => return Err(Error::Overloaded),
-                _ => return Err(Error::Reported),
+                other if FAILURES.iter().any(|word| other.contains(word)) => {
+                    return Err(Error::Reported);
+                }
+                // Servers have many names for an ordinary end.
+                _ => End::Stop,
             });
         }
         Ok(update)
@@ -252,8 +326,10 @@ impl Reader {
         if call.name != name {
             bytes += name.len();
             call.name += &name;
+            self.unreported.add(&name);
         }
         call.arguments += &arguments;
+        self.unreported.add(&arguments);
         Ok(bytes)
     }
 
@@ -281,25 +357,6 @@ impl Reader {
             pieces,
             bytes: 0,
             end: Some(end),
-            usage: self.usage,
-        })
-    }
-}
-
-impl Reported {
-    /// Every prompt has tokens, so a zero means that the provider does not count.
-    fn usage(self) -> Option<Usage> {
-        let count = |tokens: u64| u32::try_from(tokens).unwrap_or(u32::MAX);
-        let cached = self.prompt_tokens_details.and_then(|it| it.cached_tokens);
-        let reasoning = self
-            .completion_tokens_details
-            .and_then(|it| it.reasoning_tokens);
-        Some(Usage {
-            prompt_tokens: count(self.prompt_tokens.filter(|tokens| *tokens > 0)?),
-            completion_tokens: count(self.completion_tokens?),
-            cached_tokens: cached.or(self.prompt_cache_hit_tokens).map_or(0, count),
-            reasoning_tokens: reasoning.map_or(0, count),
-            ..Usage::default()
         })
     }
 }
@@ -312,7 +369,7 @@ fn given(text: Option<String>) -> Option<String> {
 mod tests {
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
 

@@ -1,32 +1,33 @@
-//! Calls hosted models through OpenAI's API for chats: `body` writes the request, and `events` reads the answer.
+//! Calls hosted models through OpenAI's API for chats: `body` writes the request, `exchange` sends it, and
+//! `events` reads the answer.
 //!
 //! What may leave the site is decided by `izar-inference`. A provider's own error texts go nowhere, because they
 //! can quote the prompt or the secret. Uses `izar-cluster` for the rules of outgoing calls.
 #![forbid(unsafe_code)]
 
 pub mod body;
+pub mod estimate;
 pub mod events;
+mod exchange;
+pub mod flavor;
+mod probe;
+mod refusal;
+pub mod schema;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
 
-use anyhow::{Context, anyhow};
-use bytes::Bytes;
-use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
-use http_body_util::{BodyExt, Full};
-use hyper::body::Incoming;
-use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderValue, USER_AGENT};
-use hyper::{Request, Uri};
+use anyhow::{Context, anyhow, bail};
+use hyper::Uri;
+use hyper::header::HeaderValue;
 use izar_cluster::outbound;
 use izar_common::id::DeploymentId;
-use izar_config::providers::{Settings, model_name};
-use tokio::time::timeout;
+use izar_config::providers::{NO_PROXY, Settings, model_name};
+use izar_http::{Connector, Proxy, Route};
 
-use events::{Reader, Update};
-
-/// The most of a refusal that is searched for its cause.
-const REFUSAL_BYTES: usize = 64 << 10;
+pub use exchange::Exchange;
+use flavor::Rules;
 
 /// The hosted models in this controller's settings, by their names in routes.
 #[derive(Clone, Default)]
@@ -37,11 +38,14 @@ pub struct Model {
     pub name: DeploymentId,
     pub provider: String,
     pub settings: Settings,
+    pub rules: Rules,
     /// What the provider calls it.
     id: String,
     uri: Uri,
     authorization: Option<HeaderValue>,
     client: izar_http::Client,
+    /// The result of the last probe.
+    probed: Mutex<Option<Result<(), String>>>,
 }
 
 /// Why there is no whole answer. Each text continues a sentence that begins with the provider.
@@ -49,6 +53,25 @@ pub struct Model {
 pub enum Error {
     #[error("cannot be reached: {0}")]
     Unreachable(String),
+    #[error(
+        "cannot be reached through its proxy: {0}; an operator must check proxy, proxy_user and proxy_password_file"
+    )]
+    Proxy(String),
+    #[error("cannot be reached: {0}; an operator must check its certificate and ca")]
+    Certificate(String),
+    #[error("closed the connection without an answer: {0}")]
+    HungUp(String),
+    #[error("does not accept Izar's key; an operator must correct its secret_file")]
+    WrongKey,
+    #[error("does not know the path or the model; an operator must correct its url or models")]
+    UnknownModel,
+    #[error("says that the account is unpaid, or its balance is used up")]
+    Unpaid,
+    /// With the wait in seconds.
+    #[error("is at its rate limit; retry in {0} s")]
+    RateLimited(u32),
+    #[error("refused the prompt, because its content filter blocks it; rephrase it")]
+    Filtered,
     #[error("answered with status {}: {}", .0, meaning(*.0))]
     Status(u16),
     #[error("refused the request, because it exceeds the model's maximum context length")]
@@ -83,18 +106,30 @@ impl Models {
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Model>> {
         self.0.values()
     }
+
+    /// The providers of which a model fails its probe, each with a sentence about that.
+    pub fn failing(&self) -> Vec<(String, String)> {
+        let failing = self.iter().filter_map(|model| {
+            let cause = model.probed()?.err()?;
+            let sentence = format!(
+                "the hosted model {} fails its probe: the provider {cause}",
+                model.name
+            );
+            Some((model.provider.clone(), sentence))
+        });
+        BTreeMap::from_iter(failing).into_iter().collect()
+    }
 }
 
 impl Model {
     fn new(provider: &str, id: &str, settings: &Settings) -> anyhow::Result<Self> {
         let url = format!("{}/chat/completions", settings.url.trim_end_matches('/'));
+        let rules = Rules::of(settings.flavor);
         let authorization = settings.secret_file.as_deref().map(|file| {
-            // The path is left out, because it may be the key itself, written there by mistake.
-            let secret = outbound::secret(file)
-                .map_err(|error| anyhow!("secret_file: {}", error.root_cause()))?;
-            let secret = secret.trim_start_matches('\u{feff}').trim();
-            let mut value = HeaderValue::try_from(format!("Bearer {secret}"))
-                .context("secret_file must have one line")?;
+            let secret = secret(file).context("secret_file")?;
+            let mut value =
+                HeaderValue::try_from(format!("{}{}", rules.key_header.1, secret.trim()))
+                    .context("secret_file must have one line")?;
             value.set_sensitive(true);
             anyhow::Ok(value)
         });
@@ -103,7 +138,9 @@ impl Model {
             provider: provider.to_owned(),
             settings: settings.clone(),
             id: id.to_owned(),
-            client: izar_http::Client::pooled(outbound::connector(&url, &settings.ca)?),
+            client: izar_http::Client::pooled(connector(&url, settings)?),
+            rules,
+            probed: Mutex::default(),
             uri: url.parse()?,
             authorization: authorization.transpose()?,
         })
@@ -121,110 +158,51 @@ impl Model {
             false => &["text"],
         }
     }
-
-    /// Sends a request when the stream is first polled, and never again. Dropping the stream hangs up.
-    pub fn answer(&self, body: Bytes) -> BoxStream<'_, Result<Update, Error>> {
-        let updates = move |incoming| {
-            stream::try_unfold(
-                (incoming, Reader::default()),
-                move |(mut incoming, mut reader)| async move {
-                    let update = self.next(&mut incoming, &mut reader).await?;
-                    Ok::<_, Error>(Some((update, (incoming, reader))))
-                },
-            )
-        };
-        stream::once(self.in_time(self.send(body)))
-            .map_ok(updates)
-            .try_flatten()
-            .boxed()
-    }
-
-    async fn next(&self, incoming: &mut Incoming, reader: &mut Reader) -> Result<Update, Error> {
-        match self.in_time(read(incoming, reader)).await {
-            Err(Error::Silent(_)) if reader.has_ended() => {
-                reader.close();
-                read(incoming, reader).await
-            }
-            update => update,
-        }
-    }
-
-    async fn in_time<T>(&self, step: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        let limit_ms = self.settings.silence_ms;
-        let done = timeout(Duration::from_millis(limit_ms.into()), step).await;
-        done.unwrap_or(Err(Error::Silent(limit_ms)))
-    }
-
-    async fn send(&self, body: Bytes) -> Result<Incoming, Error> {
-        let response = self.client.send(self.request(body)).await;
-        let response = response
-            .map_err(|error| Error::Unreachable(format!("{:#}", anyhow::Error::new(error))))?;
-        match response.status().as_u16() {
-            200 => Ok(response.into_body()),
-            413 => Err(Error::TooLong),
-            400 | 422 => {
-                let text = izar_http::read(response.into_body(), REFUSAL_BYTES).await;
-                Err(refusal(&String::from_utf8_lossy(&text.unwrap_or_default())))
-            }
-            status => Err(Error::Status(status)),
-        }
-    }
-
-    fn request(&self, body: Bytes) -> Request<izar_http::Body> {
-        let mut request = Request::post(&self.uri)
-            .header(USER_AGENT, "izar")
-            .header(CONTENT_TYPE, "application/json")
-            .header(ACCEPT, "text/event-stream");
-        if let Some(value) = &self.authorization {
-            request = request.header(AUTHORIZATION, value);
-        }
-        let body = Full::new(body)
-            .map_err(|never| match never {})
-            .boxed_unsync();
-        request.body(body).expect("its parts were parsed before")
-    }
 }
 
-/// Reads until the answer has grown or ended.
-async fn read(incoming: &mut Incoming, reader: &mut Reader) -> Result<Update, Error> {
-    loop {
-        if let Some(update) = reader.update()? {
-            return Ok(update);
-        }
-        match incoming.frame().await {
-            Some(Ok(frame)) => reader.push(&frame.into_data().unwrap_or_default()),
-            Some(Err(_)) | None => reader.close(),
+fn connector(url: &str, settings: &Settings) -> anyhow::Result<Connector> {
+    let is_plain = url.starts_with("http://");
+    let mut connector = match outbound::connector(url, &settings.ca) {
+        Err(_) if is_plain && settings.allow_http => Connector::new(Route::Direct, None),
+        Err(error) if is_plain => bail!("{error}, or allow_http is set"),
+        connector => connector?,
+    };
+    match settings.proxy.as_deref() {
+        None => {}
+        Some(NO_PROXY) => connector.route = Route::Direct,
+        Some(address) => {
+            // Behind a proxy on another host, even `localhost` is across the network.
+            if is_plain && !settings.allow_http && !is_loopback(address) {
+                bail!("proxy: with a url that begins with http://, it needs allow_http");
+            }
+            let mut proxy = Proxy::new(address).context("proxy")?;
+            if let (Some(user), Some(file)) = (&settings.proxy_user, &settings.proxy_password_file)
+            {
+                proxy = proxy.with_password(user, &secret(file).context("proxy_password_file")?);
+            }
+            if is_plain && address.starts_with("https://") {
+                connector.tls = Some(outbound::tls(&settings.ca)?);
+            }
+            connector.route = Route::Proxy(proxy);
         }
     }
+    Ok(connector)
 }
 
-/// Finds the cause of a refusal in its text.
-fn refusal(text: &str) -> Error {
-    let text = text.to_lowercase();
-    let phrases = [
-        "context length",
-        "context_length",
-        "context size",
-        "context window",
-    ];
-    if phrases.iter().any(|phrase| text.contains(phrase)) {
-        return Error::TooLong;
-    }
-    Error::Invalid(
-        body::FIELDS
-            .iter()
-            .copied()
-            .find(|field| text.contains(field)),
-    )
+fn is_loopback(url: &str) -> bool {
+    url.parse::<Uri>()
+        .is_ok_and(|uri| matches!(uri.host(), Some("localhost" | "127.0.0.1" | "[::1]")))
+}
+
+/// Errors leave out the path, because it may be the secret itself, written there by mistake.
+fn secret(file: &Path) -> anyhow::Result<String> {
+    let secret = outbound::secret(file).map_err(|error| anyhow!("{}", error.root_cause()))?;
+    Ok(secret.trim_start_matches('\u{feff}').to_owned())
 }
 
 fn meaning(status: u16) -> &'static str {
     match status {
         300..=399 => "Izar follows no redirect; an operator must correct its url",
-        401 | 403 => "it does not accept Izar's key; an operator must correct its secret_file",
-        402 => "the account's balance is used up",
-        404 => "it does not know the path or the model; an operator must correct its url or models",
-        429 => "its rate limit is reached",
         503 => "it is overloaded",
         _ => "it has failed",
     }

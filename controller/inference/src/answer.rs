@@ -54,7 +54,7 @@ impl Inference {
             .work
             .outgoing
             .as_ref()
-            .map_or(1, |_| hosted::TOKEN_BYTES);
+            .map_or(1, |_| izar_hosted::events::TOKEN_BYTES);
         let events_of_choice =
             events_of_token * request.work.sampling.max_tokens as usize + OTHER_EVENTS;
         let (outlet, body) = outlet(

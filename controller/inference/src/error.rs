@@ -6,7 +6,7 @@
 
 use izar_cluster::{kms, objects};
 use izar_common::chat::Class;
-use izar_common::id::TurnId;
+use izar_common::id::{DeploymentId, TurnId};
 use izar_common::tasks;
 use izar_consensus::raft::Unavailable;
 use izar_documents::{reader, training};
@@ -219,8 +219,8 @@ pub enum Error {
          change or shorten it, and tell an operator"
     )]
     CrashesWorkers,
-    #[error("the hosted provider of {model} {reason}")]
-    Provider { model: String, reason: String },
+    #[error("{message}")]
+    Provider { message: String, fault: Fault },
     #[error(
         "this project may not send {what} to the hosted provider {provider}; ask a security administrator"
     )]
@@ -242,6 +242,28 @@ pub enum Error {
     /// The model or the server cannot handle this request. Repeating it will not help.
     #[error("the request failed: {reason}")]
     Failed { reason: String },
+}
+
+/// What a hosted model's error means for clients, routes and batches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fault {
+    /// It takes no request now, and bills none.
+    Down,
+    /// It failed before its first token, perhaps because of this request.
+    Failed,
+    /// It failed after its first token.
+    Broken,
+    RateLimited {
+        wait_s: u32,
+    },
+    /// With the context of its settings, and an estimate of the prompt.
+    TooLong {
+        context: u32,
+        prompt: u32,
+    },
+    Filtered,
+    /// It refused a request that Izar finds valid, perhaps naming a field.
+    Lacks(Option<&'static str>),
 }
 
 impl From<izar_consensus::raft::room::NoRoom> for Error {
@@ -315,6 +337,20 @@ impl Error {
         Self::Invalid {
             field: Some(field.into()),
             message: message.into(),
+        }
+    }
+
+    /// `reason` continues a sentence that begins with the provider.
+    pub fn provider(model: &DeploymentId, fault: Fault, reason: &str) -> Self {
+        let message = format!("the hosted provider of {model} {reason}");
+        Self::Provider { message, fault }
+    }
+
+    /// Set if it is a hosted model's error.
+    pub fn fault(&self) -> Option<Fault> {
+        match self {
+            Self::Provider { fault, .. } => Some(*fault),
+            _ => None,
         }
     }
 
@@ -464,7 +500,17 @@ impl Error {
             ),
             Error::Interrupted { .. } => row(503, SERVER, "interrupted", Some(1)),
             Error::CrashesWorkers => row(400, REQUEST, "request_crashes_workers", None),
-            Error::Provider { .. } => row(503, SERVER, "provider_unavailable", Some(2)),
+            Error::Provider { fault, .. } => match *fault {
+                Fault::Down | Fault::Failed | Fault::Broken => {
+                    row(503, SERVER, "provider_unavailable", Some(2))
+                }
+                Fault::RateLimited { wait_s } => {
+                    row(429, "rate_limit_error", "rate_limit_exceeded", Some(wait_s))
+                }
+                Fault::TooLong { .. } => row(400, REQUEST, "context_length_exceeded", None),
+                Fault::Filtered => row(400, REQUEST, "content_filter", None),
+                Fault::Lacks(_) => row(400, REQUEST, "invalid_value", None),
+            },
             Error::ProviderNotAllowed { .. } => row(403, REQUEST, "provider_not_allowed", None),
             Error::Stopping => row(503, SERVER, "stopping", Some(1)),
             Error::NoIndex { .. } => row(503, SERVER, "storage_unavailable", Some(1)),
@@ -480,6 +526,14 @@ impl Error {
             Error::Unsupported { field, .. } => Some(field),
             Error::PromptTooLong { field, .. } => Some(field),
             Error::InputTooLong { field, .. } => Some(field),
+            Error::Provider {
+                fault: Fault::Lacks(field),
+                ..
+            } => *field,
+            Error::Provider {
+                fault: Fault::TooLong { .. },
+                ..
+            } => Some("messages"),
             Error::UnknownModel { .. } => Some("model"),
             Error::ClassNotAllowed { .. } => Some("X-Izar-Class"),
             Error::ContextTooShort { .. } => Some("max_tokens"),

@@ -62,10 +62,13 @@ impl Health {
             wall_ms(),
         );
         // A load balancer must keep sending the requests that a hosted model takes while no replica is ready.
-        let mut hosted = config.routes.values().flat_map(|route| &route.hosted);
+        let mut hosted = config
+            .routes
+            .values()
+            .flat_map(|route| route.hosted_models());
         if leadership.leader.is_some()
             && !config.is_catching_up
-            && hosted.any(|name| self.hosted.get(name).is_some())
+            && hosted.any(|name| self.hosted.get(name).is_some_and(|model| model.is_ready()))
         {
             (readiness.ready, readiness.available) = (true, true);
         }

@@ -105,6 +105,8 @@ pub struct Options {
     /// The prompt is repeated before the answer.
     pub echo: bool,
     pub grammar: Option<Grammar>,
+    /// The client has said that its schema is not strict. Only hosted models differ for that.
+    pub is_schema_loose: bool,
     /// The field that restricts the answer, for errors. `None`: that of chats.
     pub format_field: Option<&'static str>,
     /// The field of a tool that has its schema, for errors.
@@ -161,6 +163,8 @@ pub struct Options {
     pub instructions: String,
     /// The model that is being tried, if the request names a route. No dialect sets it.
     pub routed: Option<Routed>,
+    /// It is a line of a batch that has time left, and so uses no hosted fall-back.
+    pub can_wait: bool,
     /// The request is stored and acknowledged, and its answer is fetched later.
     pub background: bool,
     /// Izar itself has a scanned page read. The gate checks that text when a passage enters a prompt.
@@ -189,6 +193,7 @@ impl Default for Options {
             shows_special: false,
             echo: false,
             grammar: None,
+            is_schema_loose: false,
             format_field: None,
             schema_field: "function.parameters",
             tool_paths: HashMap::new(),
@@ -220,6 +225,7 @@ impl Default for Options {
             store: None,
             instructions: String::new(),
             routed: None,
+            can_wait: false,
             background: false,
             reads_document: false,
             retrieval: None,

@@ -12,6 +12,7 @@ use izar_common::id::{DeploymentId, Hash, ItemId, ProjectId};
 use izar_common::manifest::Manifest;
 use izar_common::wire::agent::EngineOptions;
 use izar_consensus::raft::Raft;
+use izar_state::deployments::routes::Route;
 use izar_state::items::{self, Item};
 use izar_state::turns::facts::NO_REVISION;
 use izar_state::{Config, Deployment, Model};
@@ -19,7 +20,7 @@ use izar_text::{Bundle, Defaults, Text};
 use tokio::sync::watch;
 
 use crate::auth::Caller;
-use crate::error::Error;
+use crate::error::{Error, Fault};
 use crate::routes::Routed;
 use crate::sampling;
 
@@ -215,13 +216,32 @@ impl Models {
             let what = format!("the whole route `{route}`, which its hosted model needs");
             return Err(Error::OutOfScope { what });
         }
-        self.hosted
-            .get(model)
-            .cloned()
-            .ok_or_else(|| Error::Provider {
-                model: model.to_string(),
-                reason: "is not in this controller's settings".into(),
+        self.hosted.get(model).cloned().ok_or_else(|| {
+            Error::provider(model, Fault::Down, "is not in this controller's settings")
+        })
+    }
+
+    /// The hosted models that get requests of a route, as far as the caller may reach them.
+    fn allowed_hosted(
+        &self,
+        caller: &Caller,
+        name: &DeploymentId,
+        route: &Route,
+    ) -> Vec<Arc<izar_hosted::Model>> {
+        let config = self.config();
+        let weighted = route.targets.iter().filter(|one| one.weight > 0);
+        weighted
+            .map(|one| &one.deployment)
+            .chain(&route.fallbacks)
+            .chain(&route.hosted)
+            .filter(|id| route.is_hosted(id))
+            .filter_map(|id| self.find_hosted(caller, name, id).ok())
+            .filter(|model| {
+                config
+                    .access_of(&caller.project.id, &model.provider)
+                    .is_some()
             })
+            .collect()
     }
 
     /// The routes on which the caller reaches a hosted model alone. [`listed`] has the others.
@@ -233,9 +253,9 @@ impl Models {
             .filter(|(name, _)| described(&config, caller, name.as_str()).is_none());
         let found = routes.filter_map(|(name, route)| {
             let model = self
-                .find_hosted(caller, name, route.hosted.as_ref()?)
-                .ok()?;
-            config.access_of(&caller.project.id, &model.provider)?;
+                .allowed_hosted(caller, name, route)
+                .into_iter()
+                .next()?;
             Some((name.clone(), model))
         });
         found.collect()
@@ -261,17 +281,11 @@ impl Models {
     pub fn is_route_ready(&self, caller: &Caller, name: &DeploymentId) -> bool {
         let config = self.config();
         config.routes.get(name).is_some_and(|route| {
-            let hosted = route
-                .hosted
-                .as_ref()
-                .and_then(|model| self.find_hosted(caller, name, model).ok());
-            hosted.is_some_and(|model| {
-                config
-                    .access_of(&caller.project.id, &model.provider)
-                    .is_some()
-            }) || self
-                .pick(&config, caller, name, route)
-                .is_ok_and(|one| self.is_ready(&one.model))
+            let hosted = self.allowed_hosted(caller, name, route);
+            hosted.iter().any(|model| model.is_ready())
+                || self
+                    .pick(&config, caller, name, route)
+                    .is_ok_and(|one| self.is_ready(&one.model))
         })
     }
 

@@ -1,10 +1,12 @@
 //! Follows a route: lists the models that a request may try, in order, and decides when it goes on to the next.
 //!
-//! A request is admitted anew for each model, because tokenizers and templates differ. It goes on only while its
-//! turn has not opened, so every turn has one model, and its record tells a retry which.
+//! A request is admitted anew for each model, because tokenizers and templates differ. Every turn has one model,
+//! and its record tells a retry which. So a request goes on only while its turn has not opened, or as a new turn
+//! after a hosted model has failed before its first token.
 
 mod affinity;
 mod draw;
+mod refusals;
 
 use std::collections::VecDeque;
 
@@ -18,10 +20,11 @@ use crate::Inference;
 use crate::admit::inputs::Inputs;
 use crate::admit::{Claim, hosted};
 use crate::auth::Caller;
-use crate::error::Error;
+use crate::error::{Error, Fault};
 use crate::input::Request;
 use crate::models::{self, Models, Wanted};
 use crate::request_context::RequestContext;
+use refusals::{Kind, Refusals};
 
 /// The model that a route offers a request to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,10 +40,11 @@ pub struct Targets<'a> {
     inference: &'a Inference,
     route: DeploymentId,
     models: VecDeque<DeploymentId>,
-    /// Why the hosted model is not among them.
-    skipped: Option<Error>,
-    /// The first refusal that may pass with time.
-    busy: Option<Error>,
+    /// The other weighted targets. They stand in only for a hosted model that lacks a feature.
+    others: Vec<DeploymentId>,
+    /// A hosted fall-back that a batch does not use yet.
+    deferred: Option<DeploymentId>,
+    refusals: Refusals,
 }
 
 impl Inference {
@@ -61,30 +65,62 @@ impl Inference {
             if first.provider().is_some() {
                 hosted::check_claim(&first.deployment, claim)?;
             }
-            return Targets::new(self, name, vec![first.deployment], None).map(Some);
+            return Targets::new(self, name, vec![first.deployment], Refusals::default()).map(Some);
         }
 
         let affinity = affinity::of(self, ctx, caller, request, route).await;
-        let mut models = local(&config, caller, name, route, &affinity);
-        let mut skipped = None;
-        if let Some(model) = &route.hosted {
-            let served = self.models.find_hosted(caller, name, model);
-            let checked = served.and_then(|hosted| {
-                hosted::check(
-                    &config,
-                    caller,
-                    &hosted,
-                    &request.prompts,
-                    &request.options,
-                    claim,
-                )
-            });
-            match checked {
-                Ok(_) => models.push(model.clone()),
+        let check = |id: &DeploymentId| {
+            let model = self.models.find_hosted(caller, name, id)?;
+            hosted::check(
+                &config,
+                caller,
+                &model,
+                &request.prompts,
+                &request.options,
+                claim,
+            )
+        };
+        let weighted = || {
+            route
+                .targets
+                .iter()
+                .filter(|one| one.weight > 0)
+                .map(|one| &one.deployment)
+        };
+        let mut all = route.listed().chain(&route.hosted);
+        let first = all.next();
+        let is_sole = all.all(|id| Some(id) == first);
+
+        let (mut allowed, mut deferred, mut skipped) = (Vec::new(), None, None);
+        for id in route.hosted_models() {
+            let is_target = is_sole || weighted().any(|target| target == id);
+            let is_fallback = route
+                .fallbacks
+                .iter()
+                .chain(&route.hosted)
+                .any(|one| one == id);
+            match check(id) {
                 Err(error) => skipped = Some(error),
+                Ok(_) if request.options.can_wait && is_fallback && !is_target => {
+                    deferred = Some(id.clone())
+                }
+                Ok(_) => allowed.push(id),
             }
         }
-        Targets::new(self, name, models, skipped).map(Some)
+        let is_usable = |id: &DeploymentId| allowed.contains(&id) || is_served(&config, caller, id);
+        let models = in_order(name, route, &affinity, is_usable);
+        if let Some(model) = deferred.as_ref().filter(|_| models.is_empty()) {
+            return Err(not_yet(model));
+        }
+        let others =
+            weighted().filter(|id| !allowed.is_empty() && !models.contains(id) && is_usable(id));
+        let others = others.cloned().collect();
+        let targets = Targets::new(self, name, models, Refusals::new(skipped, is_sole))?;
+        Ok(Some(Targets {
+            others,
+            deferred,
+            ..targets
+        }))
     }
 
     /// The same for a request for vectors. `earlier` is the model of the turn that it repeats.
@@ -116,7 +152,7 @@ impl Inference {
             Some(model) => vec![model.clone()],
             None => local(&config, caller, name, route, &affinity::of_user(ctx)),
         };
-        Targets::new(self, name, models, only_chats(route)).map(Some)
+        Targets::new(self, name, models, Refusals::new(only_chats(route), false)).map(Some)
     }
 
     /// The record of a turn that is repeated or resumed. The other site may have been lost before it could send
@@ -161,36 +197,41 @@ impl<'a> Targets<'a> {
         inference: &'a Inference,
         route: &DeploymentId,
         models: Vec<DeploymentId>,
-        skipped: Option<Error>,
+        refusals: Refusals,
     ) -> Result<Self, Error> {
         if models.is_empty() {
-            return Err(skipped.unwrap_or_else(|| no_model(route)));
+            return Err(refusals.verdict().unwrap_or_else(|| no_model(route)));
         }
         Ok(Self {
             inference,
             route: route.clone(),
             models: models.into(),
-            skipped,
-            busy: None,
+            others: Vec::new(),
+            deferred: None,
+            refusals,
         })
     }
 
     /// Leaves out the first models while they are down, which saves preparing the prompt for them. One that is
     /// only idle stays, because the attempt wakes it.
     pub fn skip_unready(&mut self) {
-        let Inference {
-            models,
-            agents,
-            metrics,
-            ..
-        } = self.inference;
         while self.models.len() > 1
-            && !models.is_ready(&self.models[0])
-            && !agents.needs_waking(&self.models[0])
+            && let Some(error) = self.outage(&self.models[0])
         {
-            self.current().count(metrics, "passed_on");
-            self.busy.get_or_insert(not_ready(&self.models[0]));
+            self.current().count(&self.inference.metrics, "passed_on");
+            self.refusals.note(&error, false);
             self.models.pop_front();
+        }
+    }
+
+    fn outage(&self, id: &DeploymentId) -> Option<Error> {
+        let Inference { models, agents, .. } = self.inference;
+        if models.is_ready(id) || agents.needs_waking(id) {
+            return None;
+        }
+        match models.hosted.get(id) {
+            Some(model) => Some(Error::provider(id, Fault::Down, &model.probed()?.err()?)),
+            None => Some(not_ready(id)),
         }
     }
 
@@ -198,63 +239,50 @@ impl<'a> Targets<'a> {
         Routed {
             route: self.route.clone(),
             model: self.models[0].clone(),
-            has_fallback: self.models.len() > 1,
+            has_fallback: self.models.len() > 1 || self.deferred.is_some(),
         }
     }
 
     /// Goes on to the next model after the current one has refused `turn`, or returns the error for the client.
     pub fn pass_on(&mut self, turn: TurnId, error: Error) -> Result<(), Error> {
-        let Inference { turns, metrics, .. } = self.inference;
-        if turns.is_recorded(turn) || turns.is_provisional(turn) {
+        let Inference {
+            turns,
+            metrics,
+            models,
+            ..
+        } = self.inference;
+        let has_opened = turns.is_recorded(turn) || turns.is_provisional(turn);
+        if has_opened && error.fault().is_none() {
             return Err(error);
         }
-        let is_busy = matches!(
-            error,
-            Error::NoReplica { .. }
-                | Error::QueueFull { .. }
-                | Error::ReplicasFull { .. }
-                | Error::DeadlineUnreachable { .. }
-        );
-        let is_unfit = matches!(
-            error,
-            Error::ContextTooShort { .. }
-                | Error::PromptTooLong { .. }
-                | Error::InputTooLong { .. }
-                | Error::UnknownModel { .. }
-                | Error::UnknownStream
-        );
         let current = self.current();
-        if is_busy {
-            self.busy.get_or_insert(error.clone());
-        }
-        // A fall-back may lack what the busy target has, such as vision. The request is not wrong then.
-        let is_lacking = self.busy.is_some() && matches!(error, Error::Unsupported { .. });
-        if !(is_busy || is_unfit || is_lacking) {
-            current.count(metrics, "refused");
+        let count = |outcome: &str| {
+            // A turn counts itself.
+            if !has_opened {
+                current.count(metrics, outcome);
+            }
+        };
+        let is_hosted = models.hosted.get(&current.model).is_some();
+        let Some(kind) = self.refusals.note(&error, is_hosted) else {
+            count("refused");
             return Err(error);
+        };
+        // They do not stand in for a target that is only busy.
+        if kind == Kind::Lacking && !self.refusals.is_busy() {
+            self.models.extend(self.others.drain(..));
         }
-        if current.has_fallback {
-            current.count(metrics, "passed_on");
+        if self.models.len() > 1 {
+            count("passed_on");
             self.models.pop_front();
             return Ok(());
         }
 
-        current.count(
-            metrics,
-            if self.busy.is_some() {
-                "failed"
-            } else {
-                "refused"
-            },
-        );
-        let mut first = self.busy.take().unwrap_or_else(|| error.clone());
-        let last = self.skipped.take().or((first != error).then_some(error));
-        if let (Error::NoReplica { reason } | Error::QueueFull { reason, .. }, Some(last)) =
-            (&mut first, last)
-        {
-            *reason += &format!(", and no fall-back can take the request ({last})");
-        }
-        Err(first)
+        let is_busy = self.refusals.is_busy();
+        count(if is_busy { "failed" } else { "refused" });
+        Err(match &self.deferred {
+            Some(model) if !is_busy => not_yet(model),
+            _ => self.refusals.verdict().unwrap_or(error),
+        })
     }
 }
 
@@ -278,10 +306,20 @@ fn local(
     route: &Route,
     affinity: &draw::Affinity,
 ) -> Vec<DeploymentId> {
-    let is_usable = |id: &DeploymentId| {
-        config.deployments.contains_key(id)
-            && models::check_scope(config, caller, id.as_str()).is_ok()
-    };
+    in_order(name, route, affinity, |id| is_served(config, caller, id))
+}
+
+fn is_served(config: &Config, caller: &Caller, id: &DeploymentId) -> bool {
+    config.deployments.contains_key(id) && models::check_scope(config, caller, id.as_str()).is_ok()
+}
+
+/// One of the usable targets, and then the usable fall-backs.
+fn in_order(
+    name: &DeploymentId,
+    route: &Route,
+    affinity: &draw::Affinity,
+    is_usable: impl Fn(&DeploymentId) -> bool,
+) -> Vec<DeploymentId> {
     let targets = route
         .targets
         .iter()
@@ -290,12 +328,21 @@ fn local(
     let fallbacks = route
         .fallbacks
         .iter()
+        .chain(&route.hosted)
         .filter(|id| is_usable(id) && Some(*id) != first);
     first.into_iter().chain(fallbacks).cloned().collect()
 }
 
 fn only_chats(route: &Route) -> Option<Error> {
-    route.hosted.as_ref().map(hosted::only_chats)
+    route.hosted_models().next().map(hosted::only_chats)
+}
+
+fn not_yet(model: &DeploymentId) -> Error {
+    Error::provider(
+        model,
+        Fault::Down,
+        "gets a batch only in the last quarter of its window",
+    )
 }
 
 fn no_model(route: &DeploymentId) -> Error {

@@ -85,6 +85,8 @@ pub struct Line {
     pub body: Bytes,
     /// Unless it has several prompts, the request repeats this turn, and so counts only once.
     pub earlier: Option<Turn>,
+    /// The last quarter of its batch's window has not begun.
+    pub can_wait: bool,
 }
 
 /// What is stored of a batch. Its stop and its end come with their times, in Unix seconds.

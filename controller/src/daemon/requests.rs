@@ -80,7 +80,7 @@ impl Requests {
             agents: cluster.agents.clone(),
             catalog: catalog.clone(),
             objects: cluster.objects.clone(),
-            hosted: izar_hosted::Models::new(&config.providers)?,
+            hosted: start_hosted(config, node)?,
             cache,
             guards: izar_cluster::guards::services(&config.guards)?,
             audit: cluster.audit.clone(),
@@ -172,4 +172,24 @@ impl Requests {
         };
         Ok(izar_api::Server::new(&self.handles, parts))
     }
+}
+
+/// Reads the providers' settings, and starts their probes.
+fn start_hosted(config: &Config, node: &Node) -> anyhow::Result<izar_hosted::Models> {
+    let hosted = izar_hosted::Models::new(&config.providers)?;
+    for model in hosted.iter() {
+        if let Some(seconds) = model.settings.probe_interval_s {
+            let interval = std::time::Duration::from_secs(seconds.into());
+            node.background
+                .restarting("provider-probe", model.clone(), move |model| async move {
+                    model.watch(interval).await
+                });
+        }
+    }
+    let watched = hosted.clone();
+    node.problems
+        .watch_neighbours(izar_admin_types::alerts::Neighbour::Provider, move || {
+            watched.failing()
+        });
+    Ok(hosted)
 }

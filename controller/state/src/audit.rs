@@ -30,6 +30,7 @@ pub use crate::base::trail::{
 };
 use crate::erasures::Erasure;
 use crate::turns::facts::RequestFacts;
+use crate::turns::usage::Estimate;
 use crate::{Config, State};
 
 /// Legal holds of a site.
@@ -67,6 +68,7 @@ pub enum Order {
         calls: Vec<(Call, Tagged<RequestFacts>)>,
         omitted: u64,
     },
+    NoteEstimate(Tagged<Estimate>),
 }
 
 /// A call of the API that opened no turn: it was refused, or needed no model.
@@ -134,7 +136,7 @@ impl Order {
             | Self::Release(..)
             | Self::Forwarded(..)
             | Self::NoteModelKey { .. } => level::FIRST,
-            Self::DescribedCalls { .. } => level::FOURTH,
+            Self::DescribedCalls { .. } | Self::NoteEstimate(_) => level::FOURTH,
         }
     }
 
@@ -144,6 +146,7 @@ impl Order {
             Self::Checkpoint { .. } => 2 * 64 * size_of::<Hash>(),
             Self::Calls { calls, .. } => calls.len() * CALL_BYTES,
             Self::DescribedCalls { calls, .. } => calls.len() * (CALL_BYTES + FACTS_BYTES),
+            Self::NoteEstimate(_) => CALL_BYTES,
             Self::Text(text) => text.sealed.len(),
             Self::AddTextKey(key) => key.sealed.len(),
             Self::Hold(hold) => hold.reason.len(),
@@ -167,6 +170,7 @@ impl Config {
             Order::Checkpoint { .. }
             | Order::Calls { .. }
             | Order::DescribedCalls { .. }
+            | Order::NoteEstimate(_)
             | Order::Text(..)
             | Order::AddTextKey(..)
             | Order::Forwarded(..)
@@ -199,6 +203,7 @@ impl State {
                 self.record_calls(step, calls.collect(), omitted);
             }
             Order::DescribedCalls { calls, omitted } => self.record_calls(step, calls, omitted),
+            Order::NoteEstimate(estimate) => self.audit(step, Event::UsageEstimated(estimate.0)),
             Order::Text(text) if self.is_erased(&text) => {}
             Order::Text(text) => self.audit(step, Event::Text(text)),
             Order::AddTextKey(key) => {

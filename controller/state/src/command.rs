@@ -419,7 +419,10 @@ impl Command {
             | Command::SetGuard { .. }
             | Command::SetDisplayName { .. }
             | Command::SetProviderAccess { .. }
-            | Command::SetRoute { .. } => izar_common::wire::level::THIRD,
+            | Command::SetRoute { route: None, .. } => izar_common::wire::level::THIRD,
+            Command::SetRoute {
+                route: Some(route), ..
+            } => route.level(),
             Command::SetSafeguards(new) => new.level(),
             Command::SetRollout { .. } => FOURTH,
         }
@@ -500,7 +503,7 @@ impl Command {
                 Command::PutFilter(filter) => filter.text.len(),
                 Command::SetRoute {
                     route: Some(route), ..
-                } => route.deployments().count() * WORKER,
+                } => (route.listed().count() + route.also_hosted.len()) * WORKER,
                 Command::SetMembers(list) => list.members.len() * FIXED,
                 Command::OpenTurn(opening) | Command::AdoptTurn(opening) => {
                     (opening.details.hits.len() + opening.details.sources.len()) * NAME

@@ -500,6 +500,7 @@ pub enum Event {
         to: u32,
         reason: String,
     },
+    UsageEstimated(turns::usage::Estimate),
 }
 
 impl audit::Event {
@@ -558,6 +559,7 @@ impl audit::Event {
             Self::TrailExpired { .. } | Self::SegmentBegun | Self::Scaled { .. } => {
                 izar_common::wire::level::THIRD
             }
+            Self::UsageEstimated(_) => izar_common::wire::level::FOURTH,
             Self::ItemStored { kind, .. } => kind.level(),
             Self::Conflict { subject, .. } => subject.level(),
         }

@@ -10,6 +10,8 @@ pub mod batch;
 pub mod body_size;
 #[path = "../../../controller/inference/src/cursor.rs"]
 pub mod cursor;
+#[path = "../../../controller/hosted/src/estimate.rs"]
+mod estimate;
 #[path = "../../../controller/hosted/src/events.rs"]
 pub mod events;
 #[path = "../../../controller/gateway/src/form/filename.rs"]

@@ -132,6 +132,7 @@ commands! {
 
     Audit(audit / Checkpoint) => Source::Controller,
     Audit(audit / Calls) => Drawn(Draw::record_call),
+    Audit(audit / NoteEstimate) => Drawn(Draw::note_estimate),
     Audit(audit / DescribedCalls) => Drawn(Draw::record_call),
     Audit(audit / Text) => Drawn(Draw::record_text),
     Audit(audit / AddTextKey) => Drawn(Draw::add_text_key),

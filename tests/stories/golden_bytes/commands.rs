@@ -98,6 +98,9 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::SetDisplayName { .. } => "set-display-name",
         Command::SetGuard { .. } => "set-guard",
         Command::SetProviderAccess { .. } => "set-provider-access",
+        Command::SetRoute {
+            route: Some(route), ..
+        } if !route.also_hosted.is_empty() => "set-route-to-servers",
         Command::SetRoute { .. } => "set-route",
         Command::SetMembers(_) => "set-members",
         Command::SetNote { .. } => "set-note",
@@ -123,6 +126,7 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::Items(items::Order::Tag(_)) => "tag-files",
         Command::Audit(audit::Order::Checkpoint { .. }) => "checkpoint",
         Command::Audit(audit::Order::Calls { .. }) => "calls",
+        Command::Audit(audit::Order::NoteEstimate(_)) => "note-estimate",
         Command::Audit(audit::Order::DescribedCalls { .. }) => "described-calls",
         Command::Audit(audit::Order::Text(_)) => "audit-text",
         Command::Audit(audit::Order::AddTextKey(_)) => "add-text-key",
@@ -147,6 +151,7 @@ pub(super) fn commands(frames: &mut Frames) {
         .chain(super::histories::commands())
         .chain(super::routes::commands())
         .chain([super::routes::refusal()])
+        .chain(super::routes::of_level_4())
         .chain(super::objects::commands())
         .chain(super::ageing::commands())
         .chain(item_commands())

@@ -7,6 +7,7 @@ use izar_state::base::rows::Row;
 use izar_state::command::Command;
 use izar_state::deployments::routes::Route;
 use izar_state::turns::facts::RequestFacts;
+use izar_state::turns::usage::{Day, Estimate};
 use izar_state::{State, fixture};
 
 use super::samples::name;
@@ -73,4 +74,28 @@ pub fn refusal() -> Command {
         calls: vec![(call, Tagged(facts))],
         omitted: 2,
     })
+}
+
+/// A hosted model with a weight, and an estimate of what it has used.
+pub fn of_level_4() -> [Command; 2] {
+    let route = Route {
+        fallbacks: vec![fixture::deployment(1).id],
+        also_hosted: [name("far/chat")].into(),
+        ..Route::to(name("far/chat"))
+    };
+    let estimate = Estimate {
+        turn: izar_common::id::TurnId(7),
+        project: name("desk"),
+        key: name("key-1"),
+        model: name("far/chat"),
+        day: Day(20_261_224),
+        tokens: 120,
+    };
+    [
+        Command::SetRoute {
+            name: name("shared"),
+            route: Some(Tagged(route)),
+        },
+        Command::Audit(Order::NoteEstimate(Tagged(estimate))),
+    ]
 }

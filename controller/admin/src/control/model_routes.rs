@@ -49,6 +49,7 @@ pub(super) async fn set(
             .collect(),
         fallbacks: order.fallbacks,
         hosted: order.hosted,
+        ..Route::default()
     };
     let config = control.current().await?;
     place_hosted(&control, &config, &mut route)
@@ -114,7 +115,8 @@ async fn store(
     describe(control, &config, &recent(control), &name).map(Json)
 }
 
-/// Takes a hosted model from among the deployments, and checks it.
+/// Tells the hosted models from the deployments, and checks them. A single one that is the only target, or the last
+/// fall-back, gets the form that feature level 3 knows.
 fn place_hosted(control: &Control, config: &Config, route: &mut Route) -> Result<(), String> {
     let known = control.parts.models.hosted();
     let is_hosted = |id: &DeploymentId| {
@@ -124,8 +126,8 @@ fn place_hosted(control: &Control, config: &Config, route: &mut Route) -> Result
                 .iter()
                 .any(|model| provider == Some(model.provider.as_str()))
     };
-    if route.hosted.is_none() {
-        route.hosted = match route.deployments().count() {
+    if route.hosted.is_none() && route.listed().filter(|id| is_hosted(id)).count() == 1 {
+        route.hosted = match route.listed().count() {
             1 => route
                 .targets
                 .pop_if(|only| is_hosted(&only.deployment) && only.weight > 0)
@@ -133,12 +135,15 @@ fn place_hosted(control: &Control, config: &Config, route: &mut Route) -> Result
             _ => route.fallbacks.pop_if(|last| is_hosted(last)),
         };
     }
-    if let Some(id) = route.deployments().find(|id| is_hosted(id)) {
-        return Err(format!(
-            "{id} is hosted, so it must be the only target, without a weight, or the last fall-back"
-        ));
+    if let Some(id) = route
+        .hosted
+        .as_ref()
+        .filter(|id| route.fallbacks.contains(id))
+    {
+        return Err(format!("it names {id} twice"));
     }
-    match route.hosted.as_ref().filter(|id| known.get(id).is_none()) {
+    route.also_hosted = route.listed().filter(|id| is_hosted(id)).cloned().collect();
+    match route.hosted_models().find(|id| known.get(id).is_none()) {
         Some(id) => Err(format!(
             "this controller's settings have no hosted model {id}; see izar providers list"
         )),
@@ -166,7 +171,7 @@ fn describe(
     let route = find(config, name)?;
     let is_alias = !config.routes.contains_key(name);
     let mut traffic: Vec<RouteTraffic> = Vec::new();
-    for model in route.deployments().chain(&route.hosted) {
+    for model in route.listed().chain(&route.hosted) {
         if is_alias || traffic.iter().any(|known| known.model == *model) {
             continue;
         }
@@ -176,10 +181,13 @@ fn describe(
         let counted = counted.cloned().unwrap_or_default();
         let quantile_ms =
             |quantile| Some((counted.first_token.quantile(quantile)? * 1e3).ceil() as u64);
-        let is_hosted = control.parts.models.hosted().get(model).is_some();
+        let ready = match control.parts.models.hosted().get(model) {
+            Some(hosted) => hosted.probed().map(|result| result.is_ok()),
+            None => Some(control.parts.models.is_ready(model)),
+        };
         traffic.push(RouteTraffic {
             model: model.clone(),
-            ready: (!is_hosted).then(|| control.parts.models.is_ready(model)),
+            ready,
             requests: counted.requests,
             errors: counted.errors,
             passed_on: counted.passed_on,
@@ -196,6 +204,7 @@ fn describe(
             .collect(),
         fallbacks: route.fallbacks,
         hosted: route.hosted,
+        also_hosted: route.also_hosted.into_iter().collect(),
         traffic,
     })
 }

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::extract::{Path, State as Extract};
-use izar_admin_types::routes::{AllowProvider, ProviderInfo, ProviderProject};
+use izar_admin_types::routes::{
+    AllowProvider, ProviderInfo, ProviderProject, ProviderTrial, TestProvider,
+};
 use izar_common::id::ProjectId;
 use izar_common::wire::Tagged;
 use izar_state::Config;
@@ -21,6 +23,19 @@ type Listed = Result<Json<Vec<ProviderInfo>>, Error>;
 pub(super) async fn list(Extract(control): Shared, asked: Asked<Reading>) -> Listed {
     let config = control.config(query(asked)?.stale).await?;
     Ok(Json(describe(&control, &config)))
+}
+
+pub(super) async fn test(
+    Extract(control): Shared,
+    body: JsonBody<TestProvider>,
+) -> Result<Json<ProviderTrial>, Error> {
+    let TestProvider { model: name } = read(body).await?;
+    let model = control.parts.models.hosted().get(&name).ok_or_else(|| {
+        Error::NotFound(format!(
+            "this controller's settings have no hosted model {name}; see izar providers list"
+        ))
+    })?;
+    Ok(Json(model.trial().await))
 }
 
 pub(super) async fn allow(
@@ -78,6 +93,13 @@ fn describe(control: &Control, config: &Config) -> Vec<ProviderInfo> {
         let provider = all.entry(model.provider.clone()).or_default();
         provider.url = Some(model.settings.url.clone());
         provider.models.push(model.name.clone());
+        provider.allow_http = model.settings.allow_http;
+        provider.probe_interval_s = model.settings.probe_interval_s;
+        if let Some(Err(cause)) = model.probed() {
+            provider
+                .failing
+                .insert(model.name.clone(), format!("the provider {cause}"));
+        }
     }
     for ((project, provider), access) in &config.controls.providers {
         let allowed = ProviderProject {

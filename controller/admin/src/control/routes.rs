@@ -140,6 +140,7 @@ fn system() -> Vec<Route> {
         put("/v1/aliases/{name}", deploy::set_alias, "Creates or moves an alias"),
         delete("/v1/aliases/{name}", deploy::remove_alias, "Removes an alias"),
         put("/v1/routes/{name}", model_routes::set, "Creates or replaces a route"),
+        post("/v1/provider-test", providers::test, "Tries a hosted model with fixed questions"),
         put("/v1/routes/{name}/weights", model_routes::set_weights, "Changes the weights of a route's targets"),
         delete("/v1/routes/{name}", model_routes::remove, "Removes a route or an alias"),
         get("/v1/deployments/{name}/logs", logs::show, "Returns the workers' last log lines"),

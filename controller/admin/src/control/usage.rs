@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::{Path, State as Extract};
 use izar_admin_types::{DeletedContexts, Quotas, Usage};
+use izar_cluster::audit::estimates;
 use izar_common::id::{ContextId, ProjectId};
 use izar_common::tasks::spawn_blocking;
 use izar_common::wire::level;
@@ -10,6 +11,7 @@ use izar_state::command::{Command, Rejection};
 use izar_state::erasures::{ALL_ITEMS, Erasure};
 use izar_state::items::Class;
 use izar_state::reports::{self, ContextPage, Interval, Period};
+use izar_state::turns::facts::provider_of;
 use izar_state::{Config, State};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -66,10 +68,32 @@ pub async fn usage(
     };
     let state = control.parts.raft.state().clone();
     let now_ms = control.parts.raft.clock().now().ms();
-    let report = spawn_blocking(move || reports::usage(&state, project.as_ref(), &period, now_ms))
-        .await
-        .map_err(|error| Error::Internal(error.to_string()))?
-        .map_err(|error| Error::Invalid(error.to_string()))?;
+    let within = estimates::Scope::new(project.as_ref(), &period);
+    let mut report =
+        spawn_blocking(move || reports::usage(&state, project.as_ref(), &period, now_ms))
+            .await
+            .map_err(|error| Error::Internal(error.to_string()))?
+            .map_err(|error| Error::Invalid(error.to_string()))?;
+    // Only hosted models have estimates.
+    if report
+        .lines
+        .iter()
+        .any(|line| provider_of(&line.model).is_some())
+    {
+        let (disk, indexes) = (
+            control.trail(asked.stale).await?,
+            control.parts.audit.indexes(),
+        );
+        let mut lines = std::mem::take(&mut report.lines);
+        let mark = move || {
+            // A damaged trail has its own alert, and must not keep anybody from the bill.
+            if let Err(error) = estimates::mark(&disk, &indexes, &within, &mut lines) {
+                log::warn!(error:%; "cannot mark the estimates in a usage report");
+            }
+            Ok(lines)
+        };
+        report.lines = super::audit::blocking(mark).await?;
+    }
     let tenants = config
         .projects
         .values()

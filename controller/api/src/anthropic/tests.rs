@@ -241,6 +241,7 @@ const USAGE: Usage = Usage {
     completion_tokens: 2,
     reasoning_tokens: 0,
     drafted: izar_common::draft::Drafted::NONE,
+    is_estimate: false,
 };
 
 #[test]

@@ -198,6 +198,7 @@ impl<M, P> Parameters<M, P> {
             regex: self.regex,
             ebnf: self.ebnf,
         };
+        let is_schema_loose = form.is_loose();
         let (format_field, grammar) = form.form()?.unzip();
         let echo = self.echo.unwrap_or(false);
         if echo && kind == Kind::Chat {
@@ -260,6 +261,7 @@ impl<M, P> Parameters<M, P> {
             echo,
             grammar,
             format_field,
+            is_schema_loose,
             seed: self.seed.map(seed).transpose()?.flatten(),
             choices,
             max_tokens,

@@ -71,8 +71,10 @@ fn run() -> Vec<Error> {
             what: "requests",
         },
         Error::Provider {
-            model: "deepseek/deepseek-chat".into(),
-            reason: "cut its stream before the answer was complete".into(),
+            message:
+                "the hosted provider of lab/chat cut its stream before the answer was complete"
+                    .into(),
+            fault: izar_inference::error::Fault::Broken,
         },
         Error::SlowBody {
             bytes: 512,

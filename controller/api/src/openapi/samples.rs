@@ -17,6 +17,7 @@ const USAGE: Usage = Usage {
     completion_tokens: 3,
     reasoning_tokens: 0,
     drafted: Drafted::NONE,
+    is_estimate: false,
 };
 
 /// A request that each dialect reads in one of these forms. Some repeat parts of it.

@@ -29,6 +29,7 @@ const USAGE: Usage = Usage {
     completion_tokens: 1,
     reasoning_tokens: 0,
     drafted: izar_common::draft::Drafted::NONE,
+    is_estimate: false,
 };
 
 fn stream() -> (Client, oneshot::Receiver<Result<(), Error>>, OutletBody) {

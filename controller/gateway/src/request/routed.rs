@@ -7,6 +7,7 @@ use izar_common::id::{KeyId, TurnId};
 use izar_inference::admit::{Admitted, Claim};
 use izar_inference::error::Error;
 use izar_inference::input::Request;
+use izar_inference::internal;
 use izar_inference::output::Head;
 use izar_inference::permits::Permit;
 
@@ -53,7 +54,7 @@ async fn offer<T, F: Future<Output = Result<T, Error>>>(
     gateway: &Gateway,
     mut received: Received,
     mut request: Request,
-    claim: Claim,
+    mut claim: Claim,
     mut attempt: impl FnMut(Received, Request, Claim) -> F,
 ) -> Result<T, Error> {
     received.ctx = received.ctx.or_user(request.options.user);
@@ -63,6 +64,7 @@ async fn offer<T, F: Future<Output = Result<T, Error>>>(
     let Some(mut targets) = targets.await? else {
         return attempt(received, request, claim).await;
     };
+    let mut is_sent_again = false;
     loop {
         if claim.turn().is_none() {
             targets.skip_unready();
@@ -76,14 +78,39 @@ async fn offer<T, F: Future<Output = Result<T, Error>>>(
         }
         request.options.routed = Some(routed);
         match attempt(received.clone(), request.clone(), claim.clone()).await {
+            // The failed turn has used the key's rate, and the client's own retry would fare no better.
+            Err(
+                error @ Error::RateLimited {
+                    retry_after_s: ..=1,
+                    ..
+                },
+            ) if is_sent_again => {
+                is_sent_again = false;
+                internal::pause(&error).await;
+            }
             Err(error) if is_single => {
                 targets.pass_on(claim.turn().unwrap_or(received.ctx.turn), error)?
             }
             answered => return answered,
+        }
+        if let Claim::Begin { once } = &mut claim
+            && gateway.turns.is_recorded(received.ctx.turn)
+        {
+            // A hosted model has failed, and its turn has used the id, the nonce and the idempotency key.
+            *once = once.map(|once| gateway.turns.after_hosted_failures(once));
+            received.ctx.turn = later_id(received.ctx.turn);
+            received.caller.nonce = None;
+            is_sent_again = true;
         }
         // A worker may have begun some of the choices, and agents keep tokens by their turn.
         if request.options.choices > 1 {
             received.ctx.turn = TurnId::random(wall_ms());
         }
     }
+}
+
+/// Changes only the 48 bits of time, so that batches and auditors can tell which turns belong together.
+fn later_id(turn: TurnId) -> TurnId {
+    let ms = wall_ms().max(turn.ms() + 1);
+    TurnId((u128::from(ms) << 80) | (turn.0 & (u128::MAX >> 48)))
 }

@@ -75,10 +75,12 @@ async fn answer_text(
         mut caller,
         body,
         earlier,
+        can_wait,
     } = line;
     let permit = wait_for_intake(gateway, &caller, &ctx).await?;
 
-    let request = parse(dialect, &body)?;
+    let mut request = parse(dialect, &body)?;
+    request.options.can_wait = can_wait;
     for (field, is_set) in [
         ("stream", request.options.stream),
         ("background", request.options.background),
@@ -116,6 +118,7 @@ async fn answer_vectors(
         caller,
         body,
         earlier,
+        ..
     } = line;
     let permit = wait_for_intake(gateway, &caller, &ctx).await?;
     let response =

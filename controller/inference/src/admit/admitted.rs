@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
+use std::sync::atomic::Ordering;
 
 use izar_cluster::agents::Watch;
 use izar_common::chat::{Sampling, Task, Token};
@@ -182,6 +183,14 @@ impl Admitted {
     pub fn prompt_tokens(&self) -> u32 {
         let outgoing = self.work.outgoing.as_ref();
         outgoing.map_or(self.work.prompt.len() as u32, |it| it.prompt_tokens)
+    }
+
+    /// Whether a hosted model may still fail and leave the request to another. Until then a stream must not begin,
+    /// because its first event names the model.
+    pub(crate) fn may_pass_on(&self) -> bool {
+        let outgoing = self.work.outgoing.as_ref();
+        self.served.has_fallback()
+            && outgoing.is_some_and(|it| !it.has_begun.load(Ordering::Relaxed))
     }
 
     /// How many vectors the client wants; 0 if it wants text.

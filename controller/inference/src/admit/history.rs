@@ -380,18 +380,6 @@ async fn fit(
         Some(Store::Branch { .. } | Store::Conversation(_)) => System::All,
         _ => System::Latest,
     };
-    // Only the provider knows what fits.
-    if served.hosted.is_some() {
-        let mut messages = join(past, 0, &own.messages, system);
-        instruct(&mut messages, &query.options.instructions);
-        return Ok((
-            Conversation {
-                messages,
-                ..own.clone()
-            },
-            0,
-        ));
-    }
     let mut cuts = match query.options.overflow {
         Overflow::Refuse => vec![0],
         Overflow::TrimStored | Overflow::TrimAll => cuts(past, &own.messages),
@@ -403,7 +391,11 @@ async fn fit(
         pixels: query.options.pixels,
     };
     let (needed, mut copies) = (past.len() - cuts[cuts.len() - 1], memory.another());
-    let earlier = Box::pin(reader.read_past(past, needed, &own.images, room, &mut copies)).await?;
+    let earlier = match served.hosted {
+        // A provider gets the files of images, which are loaded later.
+        Some(_) => vec![Vec::new(); past.len()],
+        None => Box::pin(reader.read_past(past, needed, &own.images, room, &mut copies)).await?,
+    };
     let first = past.len() - earlier.len();
     cuts.retain(|cut| *cut >= first.max(history.skipped));
 

@@ -1,12 +1,14 @@
 //! Admits a chat for a hosted model, and writes the body that will leave the site.
 //!
-//! Whatever such a model cannot get or do is refused by name, and a route then skips it. Nothing is left out to
-//! make a request fit. `answer::hosted` sends the body once the turn is on record.
+//! Whatever such a model cannot get or do is refused by name, and a route then skips it. What is adapted is
+//! named as an omission. `answer::hosted` sends the body once the turn is on record.
 
+mod demands;
 mod limits;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use izar_common::chat::{Conversation, Grammar, Task};
@@ -14,6 +16,7 @@ use izar_common::id::{Hash, ItemId};
 use izar_common::image::Source;
 use izar_hosted::Model;
 use izar_hosted::body::{Body, Chat, Format};
+use izar_hosted::estimate::Estimate;
 use izar_state::access::controls::Guard;
 use izar_state::filter::Pseudonyms;
 use izar_state::items::Kind;
@@ -21,27 +24,35 @@ use serde_json::Value;
 
 use super::images::{self, attachments};
 use super::tokenize::chat_bytes;
-use super::{Admitted, Query, allowance, assemble, files, references, sampling};
+use super::{Admitted, Query, allowance, assemble, files, references, sampling, trim};
 use crate::aside::at_length;
 use crate::error::Error;
 use crate::gate::Checked;
-use crate::input::{Options, Prompt, Reasoning};
+use crate::input::{Options, Overflow, Prompt, Reasoning};
 use crate::memory::{self, Charge};
 use crate::models::Served;
 use crate::{Inference, evidence, variables};
+pub use demands::Demands;
 pub use limits::{check, check_access, check_claim, only_chats};
+
+/// An estimate of the rest of a context never lowers an answer's limit below this.
+const LEAST_ROOM: u32 = 256;
+/// What a server's chat template may add, such as a system message or how to call tools.
+const TEMPLATE_TOKENS: u32 = 256;
 
 /// What a provider gets, and what was assumed when it was written.
 pub struct Outgoing {
     pub model: Arc<Model>,
     pub body: Bytes,
-    /// One for each byte, because the provider's tokenizer is unknown.
+    /// What is reserved for the prompt, and what it probably has.
     pub prompt_tokens: u32,
+    pub estimate: Estimate,
+    /// Set with the first token.
+    pub has_begun: AtomicBool,
     /// What it contains that needs the second permission.
     pub documents: Option<&'static str>,
     pub guard: Option<Guard>,
-    /// The names of the tools that the answer may call.
-    pub tools: Vec<String>,
+    pub demands: Arc<Demands>,
     /// Set if the body has placeholders. They exist only here.
     pub pseudonyms: Option<Arc<Pseudonyms>>,
     _checked: Checked,
@@ -69,8 +80,28 @@ pub(super) async fn admit(
     let sources = read_own(inference, &mut query, &mut memory).await?;
 
     let (passed, pending) = assemble::assemble(inference, &served, &mut query, &mut memory).await?;
+    if query.options.overflow == Overflow::TrimAll {
+        Box::pin(trim::trim(inference, &served, &mut query, &memory)).await?;
+    }
     let image_digests = load_images(inference, &model, &mut query, &mut memory).await?;
 
+    let demands = Arc::new(Demands::new(
+        chat(&mut query.prompt),
+        &query.options,
+        passed.pseudonyms.as_deref(),
+    ));
+    if demands.has_schema() {
+        let demands = demands.clone();
+        let checked = inference
+            .budget
+            .compute(&query.caller.key.id, None, move || demands.can_be_checked());
+        if checked.await? != Some(true) {
+            let field = query.options.format_field.unwrap_or("response_format");
+            let detail =
+                "the schema is invalid, or too complex to check a hosted model's answer against it";
+            return Err(Error::unsupported(field, detail));
+        }
+    }
     variables::imply(&query.model, &mut query.options);
     let body = write(
         &model,
@@ -78,15 +109,13 @@ pub(super) async fn admit(
         &mut query.options,
         &mut memory,
     )?;
-    let max_tokens = answer_limit(inference, &model, &mut query, body.bytes()).await;
+    let max_tokens = answer_limit(inference, &model, &mut query, &body).await;
     let outgoing = Outgoing {
-        prompt_tokens: body.bytes() as u32,
+        prompt_tokens: body.reserved_tokens,
+        estimate: body.estimate,
+        has_begun: AtomicBool::new(false),
         body: body.with_limit(max_tokens).into(),
-        tools: chat(&mut query.prompt)
-            .tools
-            .drain(..)
-            .map(|tool| tool.name)
-            .collect(),
+        demands,
         guard: config.guard_of(&query.caller.project.id).cloned(),
         model,
         documents,
@@ -216,12 +245,18 @@ fn write(
         tool_choice: &options.tool_choice,
         parallel_calls: options.parallel_calls,
         format: match &options.grammar {
-            Some(Grammar::JsonSchema(text)) => Some(Format::JsonSchema(schema(text)?)),
+            Some(Grammar::JsonSchema(text)) => Some(Format::JsonSchema {
+                schema: schema(text)?,
+                is_strict: !options.is_schema_loose,
+            }),
             other => other.as_ref().map(|_| Format::JsonObject),
         },
         stops: &options.stops,
         temperature: options.temperature,
         top_p: options.top_p,
+        top_k: options.top_k.filter(|it| *it != 0),
+        min_p: options.min_p.filter(|it| *it != 0.0),
+        repetition_penalty: options.repetition_penalty.filter(|it| *it != 1.0),
         frequency_penalty: Some(options.frequency_penalty).filter(|it| *it != 0.0),
         presence_penalty: Some(options.presence_penalty).filter(|it| *it != 0.0),
         seed: options.seed,
@@ -233,7 +268,17 @@ fn write(
     });
     let bytes = chat_bytes(conversation) + files.sum::<usize>();
     memory.grow(memory::TURN_BYTES + memory::BODY_COPIES * bytes)?;
-    Ok(at_length(bytes, || Body::new(model, &chat)))
+    let body = at_length(bytes, || Body::new(model, &chat)).map_err(|field| {
+        let detail = format!(
+            "the hosted model `{}` cannot honour it while it thinks",
+            model.name
+        );
+        Error::unsupported(field, &detail)
+    })?;
+    for (field, kind) in &body.changes {
+        options.omitted.add(field, kind);
+    }
+    Ok(body)
 }
 
 fn schema(text: &str) -> Result<Value, Error> {
@@ -245,17 +290,21 @@ fn schema(text: &str) -> Result<Value, Error> {
     })
 }
 
-/// The least of what the client, the settings and the quota allow.
-async fn answer_limit(
-    inference: &Inference,
-    model: &Model,
-    query: &mut Query,
-    prompt: usize,
-) -> u32 {
-    let most = u64::from(model.settings.max_answer_tokens);
+/// The least of what the client, the settings, the context and the quota allow.
+async fn answer_limit(inference: &Inference, model: &Model, query: &mut Query, body: &Body) -> u32 {
+    let (context, mut most) = (model.settings.context, model.settings.max_answer_tokens);
+    // Beyond the context, either the provider refuses the prompt, or the setting is too low.
+    if model.rules.limit_must_fit && body.estimate.tokens() < context {
+        let room = context.saturating_sub(body.estimate.cautious_tokens() + TEMPLATE_TOKENS);
+        most = most.min(room.max(LEAST_ROOM));
+    }
+    let most = u64::from(most);
+    if query.options.max_tokens > Some(most) {
+        query.options.omitted.add("max_tokens", "lowered");
+    }
     let max_tokens = query.options.max_tokens.unwrap_or(most).min(most) as u32;
     let wanted = allowance::Wanted {
-        prompt,
+        prompt: body.reserved_tokens as usize,
         max_tokens,
         options: &query.options,
     };

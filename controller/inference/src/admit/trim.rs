@@ -6,9 +6,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use izar_common::chat::{Conversation, Message, Role};
+use izar_hosted::estimate::Estimate;
 
 use super::Query;
 use super::tokenize::{chat_bytes, tokenize};
+use crate::aside::at_length;
 use crate::error::Error;
 use crate::input::Prompt;
 use crate::memory::Charge;
@@ -51,10 +53,22 @@ pub async fn fewest(
     served: &Served,
     query: &Query,
     last: usize,
-    candidate: impl Fn(usize) -> Conversation,
+    candidate: impl Fn(usize) -> Conversation + Sync,
     memory: &Charge,
 ) -> Result<usize, Error> {
     let room = room(served, query);
+    if let Some(model) = &served.hosted {
+        let bytes = chat_bytes(&candidate(0));
+        let mut copies = memory.another();
+        copies.grow(3 * bytes)?;
+        let is_long = |cut: &usize| {
+            let estimate = Estimate::of_chat(&candidate(*cut), model.settings.image_tokens);
+            estimate.cautious_tokens() as usize > room
+        };
+        return Ok(at_length(bytes, || {
+            Vec::from_iter(0..last).partition_point(is_long)
+        }));
+    }
     // A token has at least one byte, so most conversations fit without counting.
     let whole = candidate(0);
     if whole.images.is_empty() && chat_bytes(&whole) + TEMPLATE_TOKENS <= room {

@@ -135,7 +135,8 @@ async fn keep_alive(request: &Admitted, client: &mut Client) {
             () = client.gone() => return,
             () = sleep_until(beat) => {
                 let now = Instant::now();
-                beat = client.beat(now).unwrap_or(now + KEEP_ALIVE);
+                let next = if request.may_pass_on() { None } else { client.beat(now) };
+                beat = next.unwrap_or(now + KEEP_ALIVE);
             }
         }
     }

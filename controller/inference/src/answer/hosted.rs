@@ -1,15 +1,20 @@
 //! Sends an admitted chat to its hosted model, and passes the answer on through the word list.
 //!
-//! The turn is committed by now. Nothing is retried, because the provider would give another answer.
+//! The turn is committed by now. Nothing is retried here: `routes` decides whether another model gets a new turn.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use izar_admin_types::Stage;
 use izar_admin_types::trace::EventKind;
 use izar_common::chat::{Finish, Usage};
-use izar_hosted::events::{self, Update};
+use izar_common::wire::{Tagged, level};
+use izar_hosted::Exchange;
+use izar_hosted::events::{self, TOKEN_BYTES, Update};
+use izar_state::command::Command;
 use izar_state::turns::Course;
+use izar_state::turns::usage::Estimate;
+use izar_state::{State, audit};
 use izar_text::reply::Kind;
 use tokio::time::{Instant, sleep_until};
 
@@ -20,18 +25,17 @@ use crate::Inference;
 use crate::admit::Admitted;
 use crate::admit::hosted::{Outgoing, check_access};
 use crate::contexts::Pieces;
-use crate::error::Error;
+use crate::error::{Error, Fault};
 use crate::evidence::Answered;
 use crate::generation::{End, Guard, Step};
 use crate::memory::{self, Charge};
-use crate::output::Ending;
+use crate::output::{Call, Ending};
 use crate::running::Listed;
-
-/// An answer may have this many bytes for each token of its limit. The longest tokens have about as many.
-pub const TOKEN_BYTES: usize = 128;
 
 /// A hosted answer while it arrives.
 struct Relay<'a> {
+    inference: &'a Inference,
+    exchange: Exchange<'a>,
     request: &'a Admitted,
     outgoing: &'a Outgoing,
     listed: &'a Listed,
@@ -43,7 +47,8 @@ struct Relay<'a> {
     has_calls: bool,
     bytes: usize,
     first_token: Option<Duration>,
-    reported: Option<Usage>,
+    /// The text so far, if it has a schema.
+    text: String,
 }
 
 /// Returns how the turn ended.
@@ -66,6 +71,8 @@ pub async fn relay(
         .as_ref()
         .zip(request.delivery.screening.as_ref());
     let mut relay = Relay {
+        inference,
+        exchange: Exchange::new(&outgoing.model, outgoing.body.clone()),
         request,
         outgoing,
         listed,
@@ -77,26 +84,54 @@ pub async fn relay(
         has_calls: false,
         bytes: 0,
         first_token: None,
-        reported: None,
+        text: String::new(),
     };
-    let mut updates = outgoing.model.answer(outgoing.body.clone());
     let ended = loop {
-        let beat = client.beat(Instant::now());
+        let beat = match request.may_pass_on() {
+            true => None,
+            false => client.beat(Instant::now()),
+        };
         tokio::select! {
             biased;
             () = client.gone() => break Ended::Gone,
             () = inference.kill.cancelled() => break Error::Stopping.into(),
-            Some(update) = updates.next() => {
-                if let Err(ended) = relay.pass_on(update, client) {
+            update = relay.exchange.update() => {
+                if let Err(ended) = relay.pass_on(update, client).await {
                     break ended;
                 }
             }
             () = sleep_until(beat.unwrap_or_else(Instant::now)), if beat.is_some() => {}
         }
     };
-    let totals = relay.totals(inference, &ended);
-    relay.count(inference, totals.usage);
+    let (usage, estimated) = relay.usage(&ended);
+    let totals = relay.totals(usage);
+    relay.count(usage);
+    // The provider must stop now, however long the record takes.
+    drop(relay);
+    if usage.is_estimate {
+        record_estimate(inference, request, estimated).await;
+    }
     (ended, totals)
+}
+
+/// Notes in the audit trail that a part of a turn's charge is an estimate.
+async fn record_estimate(inference: &Inference, request: &Admitted, tokens: u32) {
+    let is_known = inference.raft.state().read(State::usable_level) >= level::FOURTH;
+    let turn = inference.turns.find(request.ctx.turn).filter(|_| is_known);
+    let Some(opening) = turn.map(|turn| turn.opening) else {
+        return;
+    };
+    let order = audit::Order::NoteEstimate(Tagged(Estimate {
+        turn: opening.turn,
+        project: opening.project,
+        key: opening.key,
+        model: opening.deployment,
+        day: opening.terms.day,
+        tokens,
+    }));
+    if inference.raft.propose(Command::Audit(order)).await.is_err() {
+        log::warn!(turn:% = request.ctx.turn, tokens; "cannot mark an estimated charge without a quorum");
+    }
 }
 
 /// The body was written by what this controller knew then. It leaves only if that still holds.
@@ -119,11 +154,8 @@ async fn check_current(
 
     let list = config.filters.get(project).map(|list| list.version);
     let applied = request.delivery.screening.as_ref().map(|it| it.version);
-    let hosted = config
-        .routes
-        .get(&routed.route)
-        .and_then(|route| route.hosted.as_ref());
-    if hosted != Some(&routed.model)
+    let route = config.routes.get(&routed.route);
+    if !route.is_some_and(|route| route.is_hosted(&routed.model))
         || list != applied
         || config.guard_of(project) != outgoing.guard.as_ref()
     {
@@ -136,12 +168,19 @@ async fn check_current(
 
 impl Relay<'_> {
     /// Shows an update. The error is how the turn ended.
-    fn pass_on(
+    async fn pass_on(
         &mut self,
         update: Result<Update, izar_hosted::Error>,
         client: &mut Client,
     ) -> Result<(), Ended> {
-        let mut update = update.map_err(|error| self.explain(error))?;
+        let mut update = match update {
+            // As with the word list, an answer that has begun ends as filtered.
+            Err(izar_hosted::Error::Filtered) if self.bytes > 0 => Update {
+                end: Some(events::End::Filtered),
+                ..Update::default()
+            },
+            update => update.map_err(|error| self.explain(error))?,
+        };
         self.bytes += update.bytes;
         if self.bytes > TOKEN_BYTES * self.request.work.sampling.max_tokens as usize {
             return Err(self.explain(events::Error::TooLarge.into()).into());
@@ -149,19 +188,13 @@ impl Relay<'_> {
         self.memory
             .grow(memory::BODY_COPIES * update.bytes)
             .map_err(Error::from)?;
-        self.reported = update.usage;
         if self.first_token.is_none() {
             self.first_token = Some(self.request.ctx.at.elapsed());
+            self.outgoing.has_begun.store(true, Ordering::Relaxed);
             self.listed.note(EventKind::FirstToken);
             self.listed.enter(Stage::Answering);
         }
 
-        let is_unknown = |(kind, name): &(Kind, String)| {
-            matches!(kind, Kind::Call(_)) && !self.outgoing.tools.contains(name)
-        };
-        if update.pieces.iter().any(is_unknown) {
-            return Err(self.explain(events::Error::UnknownTool.into()).into());
-        }
         if let Some(restoring) = &mut self.restoring {
             let size = |pieces: &[(Kind, String)]| {
                 pieces.iter().map(|(_, text)| text.len()).sum::<usize>()
@@ -173,6 +206,7 @@ impl Relay<'_> {
                 .grow(memory::BODY_COPIES * added)
                 .map_err(Error::from)?;
         }
+        self.check(&update).await?;
         let is_filtered = update.end == Some(events::End::Filtered);
         let step = self.step(update);
         for piece in step.shown.pieces() {
@@ -205,6 +239,41 @@ impl Relay<'_> {
         })
     }
 
+    /// Holds the answer to its demands, before the client gets its end or any call.
+    async fn check(&mut self, update: &Update) -> Result<(), Error> {
+        let demands = self.outgoing.demands.clone();
+        let mut calls: Vec<Call> = Vec::new();
+        for (kind, text) in &update.pieces {
+            match kind {
+                Kind::Text if demands.has_schema() => self.text += text,
+                Kind::Call(_) => calls.push(Call {
+                    name: text.clone(),
+                    arguments: String::new(),
+                }),
+                Kind::Arguments(index) => calls[*index as usize].arguments += text,
+                Kind::Text | Kind::Reasoning => {}
+            }
+        }
+        let is_whole = update.end == Some(events::End::Stop);
+        demands
+            .check_names(&calls, is_whole)
+            .map_err(|error| self.explain(error.into()))?;
+        if !is_whole || !demands.restricts(&calls) {
+            return Ok(());
+        }
+        let (inference, request) = (self.inference, self.request);
+        let text = std::mem::take(&mut self.text);
+        let conforms = move || demands.conforms(&text, &calls);
+        match inference
+            .budget
+            .compute(&request.caller.key.id, None, conforms)
+            .await?
+        {
+            Some(true) => Ok(()),
+            _ => Err(self.explain(events::Error::OffSchema.into())),
+        }
+    }
+
     /// What the client may see of an update.
     fn step(&mut self, update: Update) -> Step {
         let delivery = &self.request.delivery;
@@ -226,30 +295,43 @@ impl Relay<'_> {
         }
     }
 
+    /// The error is also logged, because a fall-back may hide it from the client.
     fn explain(&self, error: izar_hosted::Error) -> Error {
-        let failure = Error::Provider {
-            model: self.outgoing.model.name.to_string(),
-            reason: error.to_string(),
-        };
-        match error {
-            izar_hosted::Error::TooLong => Error::invalid("messages", failure.to_string()),
-            izar_hosted::Error::Invalid(field) => Error::Invalid {
-                field: field.map(str::to_owned),
-                message: failure.to_string(),
+        use izar_hosted::Error as Cause;
+
+        let model = &self.outgoing.model;
+        let fault = match &error {
+            _ if self.bytes > 0 => Fault::Broken,
+            Cause::Filtered => Fault::Filtered,
+            Cause::TooLong => Fault::TooLong {
+                context: model.settings.context,
+                prompt: self.outgoing.estimate.tokens(),
             },
-            _ => failure,
-        }
+            Cause::Invalid(field) => Fault::Lacks(*field),
+            Cause::RateLimited(wait_s) => Fault::RateLimited { wait_s: *wait_s },
+            Cause::Unreachable(_)
+            | Cause::Proxy(_)
+            | Cause::Certificate(_)
+            | Cause::WrongKey
+            | Cause::UnknownModel
+            | Cause::Unpaid
+            | Cause::Status(300..400 | 502 | 503 | 529)
+            | Cause::Stream(events::Error::Overloaded) => Fault::Down,
+            Cause::HungUp(_) | Cause::Status(_) | Cause::Silent(_) | Cause::Stream(_) => {
+                Fault::Failed
+            }
+        };
+        let cause = self.exchange.describe(&error);
+        log::warn!(turn:% = self.request.ctx.turn, model:% = model.name, cause:%; "a hosted model gave no whole answer");
+        Error::provider(&model.name, fault, &cause)
     }
 
-    fn totals(&self, inference: &Inference, ended: &Ended) -> Totals {
-        let request = self.request;
+    fn totals(&self, usage: Usage) -> Totals {
+        let (inference, request) = (self.inference, self.request);
         let screened = self.guard.as_ref().zip(request.delivery.screening.as_ref());
         let hits = screened.map(|(guard, screening)| guard.findings().hits(&screening.list));
         Totals {
-            usage: match ended {
-                Ended::Failed(_) if self.bytes == 0 => Usage::default(),
-                _ => self.usage(),
-            },
+            usage,
             course: Box::new(Course {
                 answers: vec![self.answered.digest(inference, &request.caller)],
                 hits: hits.unwrap_or_default(),
@@ -263,32 +345,43 @@ impl Relay<'_> {
         }
     }
 
-    /// What the provider has reported, or else a token for each byte; never more than was reserved.
-    fn usage(&self) -> Usage {
+    /// What is charged, which is never more than was reserved, and how many of these tokens are estimates.
+    fn usage(&self, ended: &Ended) -> (Usage, u32) {
+        let (usage, estimated) = self.exchange.usage(self.outgoing.estimate);
+        if matches!(ended, Ended::Failed(_)) && self.bytes == 0 && estimated > 0 {
+            return (Usage::default(), 0);
+        }
         let (prompt, limit) = (
             self.outgoing.prompt_tokens,
             self.request.work.sampling.max_tokens,
         );
-        let usage = self.reported.unwrap_or(Usage {
-            prompt_tokens: prompt,
-            completion_tokens: self.bytes.min(limit as usize) as u32,
-            ..Usage::default()
-        });
+        let most = if estimated > 0 { limit } else { u32::MAX };
+        let excess = usage.completion_tokens.saturating_sub(most);
         let prompt_tokens = usage
             .prompt_tokens
             .min(prompt + limit - usage.completion_tokens.min(limit));
-        let completion_tokens = usage.completion_tokens.min(prompt + limit - prompt_tokens);
-        Usage {
+        let completion_tokens = usage
+            .completion_tokens
+            .min(most)
+            .min(prompt + limit - prompt_tokens);
+        let usage = Usage {
             prompt_tokens,
             completion_tokens,
             cached_tokens: usage.cached_tokens.min(prompt_tokens),
             reasoning_tokens: usage.reasoning_tokens.min(completion_tokens),
+            is_estimate: estimated > 0,
             ..usage
-        }
+        };
+        (
+            usage,
+            estimated
+                .saturating_sub(excess)
+                .min(prompt_tokens + completion_tokens),
+        )
     }
 
-    fn count(&self, inference: &Inference, usage: Usage) {
-        let (metrics, name) = (&inference.metrics, self.outgoing.model.name.as_str());
+    fn count(&self, usage: Usage) {
+        let (metrics, name) = (&self.inference.metrics, self.outgoing.model.name.as_str());
         for (kind, tokens) in [
             ("prompt", usage.prompt_tokens),
             ("completion", usage.completion_tokens),

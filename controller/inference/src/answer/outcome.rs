@@ -42,6 +42,7 @@ impl Ended {
         // A command must equal what other controllers decode.
         let usage = Usage {
             drafted: Drafted::NONE,
+            is_estimate: false,
             ..totals.usage
         };
         let course = totals.course.clone();

@@ -437,6 +437,7 @@ impl<'a> Pump<'a> {
             completion_tokens,
             reasoning_tokens,
             drafted,
+            is_estimate: false,
         }
     }
 

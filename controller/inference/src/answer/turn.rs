@@ -471,6 +471,7 @@ fn count_route(inference: &Inference, request: &Admitted, outcome: &Outcome) {
     let name = match outcome {
         Outcome::Finished { .. } => "finished",
         Outcome::Cancelled { .. } => "cancelled",
+        Outcome::Failed { status: 429, .. } if request.served.hosted.is_some() => "failed",
         Outcome::Failed { status: ..500, .. } => "refused",
         Outcome::Failed { .. } | Outcome::Abandoned => "failed",
     };
@@ -512,6 +513,8 @@ fn is_awaited(inference: &Inference, request: &Admitted, ended: &Ended, is_store
     match ended {
         Ended::Finished { .. } => holds_place || request.claim.repeatable() || is_replicated,
         Ended::Gone | Ended::Failed(Error::Unavailable { .. }) => false,
+        // The request may go on to another model, with the same quota and idempotency key.
+        Ended::Failed(Error::Provider { .. }) => true,
         Ended::Failed(_) => holds_place || is_stored,
     }
 }

@@ -6,12 +6,13 @@
 //! state opens only one of them.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use izar_common::blob;
 use izar_common::clock::wall_ms;
 use izar_common::id::{ItemId, TurnId};
-use izar_inference::error::Error;
+use izar_inference::error::{Error, Fault};
 use izar_inference::internal;
 use izar_inference::memory::{BODY_COPIES, Charge, charged};
 use izar_inference::request_context::RequestContext;
@@ -28,6 +29,9 @@ use super::stored::{Entry, Stop, Tokens};
 /// How often an answer may break off. The request itself may be what makes workers fail, and a provider may
 /// bill every attempt.
 const INTERRUPTIONS: usize = 5;
+
+/// The longest pause between attempts at a provider, unless it asks for a longer one.
+const LONGEST_BACKOFF: Duration = Duration::from_secs(300);
 
 /// How often a request may find no memory, a second apart, while no other line of its batch runs. It may
 /// need more than its key can ever get.
@@ -63,6 +67,7 @@ pub async fn answer(
     // Turns that cannot be repeated, and how many nonces such turns have used.
     let mut lost = Vec::new();
     let mut round = 0;
+    let mut backoff = Duration::from_secs(1);
     loop {
         let permits = job.wait_for_line().await?;
         let turn = turn_id(job.item.id, request.index, wall_ms());
@@ -90,7 +95,11 @@ pub async fn answer(
         }
         interruptions += usize::from(matches!(
             error,
-            Error::Interrupted { .. } | Error::Provider { .. }
+            Error::Interrupted { .. }
+                | Error::Provider {
+                    fault: Fault::Failed | Fault::Broken,
+                    ..
+                }
         ));
         let is_short = matches!(error, Error::MemoryShare | Error::Overloaded);
         shortages += usize::from(is_short && job.attempts.is_empty());
@@ -105,20 +114,42 @@ pub async fn answer(
             repeats = 0;
             continue;
         }
-        if job
-            .batches
-            .raft
-            .state()
-            .read(|state| state.turn(&turn).is_some())
-        {
+        let state = job.batches.raft.state();
+        let was_hosted = state.read(|state| Some(state.turn(&turn)?.opening.provider().is_some()));
+        if was_hosted.is_some() {
             earlier = Some(turn);
         }
         let row = error.row();
         if !row.repeatable || interruptions > INTERRUPTIONS || shortages > SHORTAGES {
             return outcome(job, request, frame, earlier.unwrap_or(turn), Err(error)).await;
         }
-        internal::pause(&error).await;
+        // Each sending is recorded, and counts against the provider's limits.
+        if error
+            .fault()
+            .map_or(was_hosted == Some(true), |fault| fault != Fault::Broken)
+        {
+            backoff = (2 * backoff).min(LONGEST_BACKOFF).min(window(job) / 16);
+            tokio::join!(internal::pause(&error), tokio::time::sleep(backoff));
+        } else {
+            internal::pause(&error).await;
+        }
     }
+}
+
+fn window(job: &Job) -> Duration {
+    Duration::from_millis(job.batches.limits.batch_window_ms)
+}
+
+/// Whether the last quarter of the batch's window has begun.
+fn is_late(job: &Job) -> bool {
+    let from_ms = job
+        .order
+        .expires_ms
+        .saturating_sub(window(job).as_millis() as u64 / 4);
+    job.batches
+        .raft
+        .state()
+        .read(|state| state.has_passed(from_ms, wall_ms()))
 }
 
 /// The line of a request that had no answer when its batch stopped.
@@ -222,6 +253,7 @@ async fn attempt(
         caller,
         body: body.clone(),
         earlier,
+        can_wait: !is_late(job),
     });
     if body.len() <= INLINE_BYTES {
         return answering.await;

@@ -145,6 +145,7 @@ fn of_audit(order: &audit::Order) -> Footprint<'_> {
         audit::Order::Checkpoint { .. }
         | audit::Order::Calls { .. }
         | audit::Order::DescribedCalls { .. }
+        | audit::Order::NoteEstimate(_)
         | audit::Order::Forwarded(..)
         | audit::Order::NoteModelKey { .. } => NOTHING,
     }

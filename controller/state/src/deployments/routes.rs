@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use izar_common::id::{DeploymentId, Hash};
-use izar_common::wire::{Tagged, Wire};
+use izar_common::wire::{Tagged, Wire, level};
 use serde::{Deserialize, Serialize};
 
 use super::Deployment;
@@ -30,6 +30,9 @@ pub struct Route {
     pub fallbacks: Vec<DeploymentId>,
     /// A hosted model, as `provider/model`. It is tried last.
     pub hosted: Option<DeploymentId>,
+    /// The targets and fall-backs that are hosted models, and no deployments.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub also_hosted: BTreeSet<DeploymentId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,14 +56,36 @@ impl Route {
         }
     }
 
-    /// Its targets, then its fall-backs. A deployment can be both.
+    /// The feature level that knows it.
+    pub fn level(&self) -> u16 {
+        match self.also_hosted.is_empty() {
+            true => level::THIRD,
+            false => level::FOURTH,
+        }
+    }
+
+    /// Those of its targets and fall-backs that Izar runs.
     pub fn deployments(&self) -> impl Iterator<Item = &DeploymentId> {
+        self.listed().filter(|id| !self.also_hosted.contains(*id))
+    }
+
+    /// Its hosted models, wherever they stand.
+    pub fn hosted_models(&self) -> impl Iterator<Item = &DeploymentId> {
+        self.also_hosted.iter().chain(&self.hosted)
+    }
+
+    pub fn is_hosted(&self, id: &DeploymentId) -> bool {
+        self.hosted_models().any(|hosted| hosted == id)
+    }
+
+    /// Its targets, then its fall-backs. A model can be both.
+    pub fn listed(&self) -> impl Iterator<Item = &DeploymentId> {
         let targets = self.targets.iter().map(|target| &target.deployment);
         targets.chain(&self.fallbacks)
     }
 
     fn check_form(&self) -> Result<(), String> {
-        if self.deployments().count() > TARGET_LIMIT {
+        if self.listed().count() > TARGET_LIMIT {
             return Err(format!(
                 "it has more than {TARGET_LIMIT} targets and fall-backs"
             ));
@@ -75,7 +100,7 @@ impl Route {
             return Err("all its weights are zero".into());
         }
         let mut seen = BTreeSet::new();
-        for (at, id) in self.deployments().enumerate() {
+        for (at, id) in self.listed().enumerate() {
             let is_fallback = at >= self.targets.len();
             if !seen.insert((id, is_fallback)) {
                 return Err(format!("it names {id} twice"));
@@ -145,7 +170,7 @@ impl Config {
     /// Refuses a new deployment or an alias whose name a route or a hosted model has.
     pub(super) fn check_unrouted_name(&self, id: &DeploymentId) -> Result<(), Rejection> {
         let mut routes = self.routes.iter();
-        match routes.find(|(name, route)| *name == id || route.hosted.as_ref() == Some(id)) {
+        match routes.find(|(name, route)| *name == id || route.is_hosted(id)) {
             Some((name, _)) => Err(refusal(
                 name,
                 format!("it uses the name {id}; see izar routes"),
@@ -200,8 +225,9 @@ impl Config {
 
     pub(crate) fn check_route(&self, name: &DeploymentId, route: &Route) -> Result<(), String> {
         route.check_form()?;
-        if let Some(hosted) = &route.hosted
-            && self.deployments.contains_key(hosted)
+        if let Some(hosted) = route
+            .hosted_models()
+            .find(|id| self.deployments.contains_key(*id))
         {
             return Err(format!(
                 "{hosted} is the name of a deployment and of a hosted model"
@@ -227,7 +253,11 @@ impl Config {
     /// Checks that the other models of a route can stand in for `one`.
     fn check_kinds(&self, route: &Route, one: &Deployment) -> Result<(), String> {
         let (id, kind) = (&one.id, self.kind_of(one.revision));
-        if let Some(hosted) = route.hosted.as_ref().filter(|_| kind != LANGUAGE_MODEL) {
+        if let Some(hosted) = route
+            .hosted_models()
+            .next()
+            .filter(|_| kind != LANGUAGE_MODEL)
+        {
             return Err(format!("{id} is {kind}, but {hosted} is {LANGUAGE_MODEL}"));
         }
         let others = route.deployments().filter(|other| *other != id);

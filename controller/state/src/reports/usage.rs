@@ -61,6 +61,9 @@ pub struct UsageLine {
     pub completion_tokens: u64,
     /// What running requests may still use, and what lost ones may have used.
     pub reserved_tokens: u64,
+    /// How many of the used tokens are estimates, because a provider did not report them. Only the admin API has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub estimated_tokens: Option<u64>,
 }
 
 /// The usage of one project, or of all. It reads the disk, and holds the lock for one day at a time.
@@ -165,6 +168,7 @@ fn lines(sheets: &[Sheet], by: Interval) -> Vec<UsageLine> {
             prompt_tokens: spent.prompt_tokens,
             completion_tokens: spent.completion_tokens,
             reserved_tokens: spent.reserved_tokens,
+            estimated_tokens: None,
         });
     lines.collect()
 }

@@ -94,6 +94,7 @@ impl Decision {
             Setting::DeploymentFields { deployment, .. } => {
                 deployment.engine.level().max(level::FOURTH)
             }
+            Setting::Route(_, Some(route)) => route.level(),
             Setting::OptionFields(_, options) => options.level().max(level::FOURTH),
             Setting::Safeguards(safeguards) => safeguards.level(),
             Setting::TextKey(..) if self.stamps != Stamps::default() => level::SECOND,

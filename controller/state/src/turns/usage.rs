@@ -54,6 +54,18 @@ pub struct Tally {
     pub spent: Spent,
 }
 
+/// The part of a turn's usage that its provider has not reported. Only the audit trail has it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Estimate {
+    pub turn: TurnId,
+    pub project: ProjectId,
+    pub key: KeyId,
+    pub model: DeploymentId,
+    /// The day that the turn is charged to.
+    pub day: Day,
+    pub tokens: u32,
+}
+
 /// What a turn has added to its tally.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Bill {

@@ -304,11 +304,15 @@ impl Draw {
         let Some(Command::Deploy(target)) = commands.last() else {
             unreachable!("it deploys");
         };
-        let route = Route {
+        let mut route = Route {
             fallbacks: Vec::from_iter(self.deployment().map(|one| one.id.clone())),
             hosted: Some(name("provider-0/chat")).filter(|_| random()),
             ..Route::to(target.id.clone())
         };
+        if random() {
+            route.fallbacks.insert(0, name("provider-1/chat"));
+            route.also_hosted.insert(name("provider-1/chat"));
+        }
         commands.push(Command::SetRoute {
             name: either("alias"),
             route: Some(Tagged(route)),
@@ -788,6 +792,18 @@ impl Draw {
                 omitted,
             },
         }))
+    }
+
+    pub fn note_estimate(&self) -> Drawn {
+        let estimate = izar_state::turns::usage::Estimate {
+            turn: TurnId::random(self.now_ms),
+            project: self.project.clone(),
+            key: name("key-1"),
+            model: name("provider-0/chat"),
+            day: Default::default(),
+            tokens: random_range(1..1_000),
+        };
+        one(Command::Audit(audit::Order::NoteEstimate(Tagged(estimate))))
     }
 
     pub fn add_text_key(&self) -> Drawn {

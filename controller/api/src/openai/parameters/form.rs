@@ -37,6 +37,8 @@ pub struct ResponseFormat {
 
 #[derive(Debug, serde::Deserialize, JsonSchema)]
 struct NamedSchema {
+    /// `false` lets a hosted model's answer pass unchecked. Izar's own models always keep the schema.
+    strict: Option<Box<RawValue>>,
     name: Option<String>,
     /// Not parsed here: a parsed schema needs many times its size, so its length is checked first.
     schema: Option<Box<RawValue>>,
@@ -56,6 +58,13 @@ pub struct StructuredOutputs {
 pub type Form = (&'static str, Grammar);
 
 impl Fields {
+    /// Whether the request says `strict: false`.
+    pub fn is_loose(&self) -> bool {
+        let format = self.response_format.as_ref();
+        let strict = format.and_then(|format| format.json_schema.as_ref()?.strict.as_deref());
+        strict.is_some_and(|strict| strict.get() == "false")
+    }
+
     /// Returns the form of the answer, if the request gives it one.
     pub fn form(self) -> Result<Option<Form>, Error> {
         let outputs = self.structured_outputs.unwrap_or_default();
@@ -159,7 +168,7 @@ fn response_format(format: Option<ResponseFormat>) -> Result<Option<Grammar>, Er
 /// A schema as OpenAI's API expects it.
 fn named_schema(given: Option<NamedSchema>) -> Result<Grammar, Error> {
     let field = "response_format.json_schema";
-    let Some(NamedSchema { name, schema }) = given else {
+    let Some(NamedSchema { name, schema, .. }) = given else {
         return Err(Error::invalid(field, format!("`{field}` is required")));
     };
     let good = |c: u8| c.is_ascii_alphanumeric() || c == b'_' || c == b'-';

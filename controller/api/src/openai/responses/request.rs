@@ -446,6 +446,7 @@ impl Body {
                 Some("json_schema") => {
                     let read = schema::read("text.format.schema", format.schema.as_deref())?;
                     options.grammar = Some(read);
+                    options.is_schema_loose = format.strict == Some(false);
                     FormatOut::JsonSchema {
                         name: format
                             .name

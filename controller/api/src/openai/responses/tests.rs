@@ -16,6 +16,7 @@ const USAGE: Usage = Usage {
     completion_tokens: 3,
     reasoning_tokens: 1,
     drafted: izar_common::draft::Drafted::NONE,
+    is_estimate: false,
 };
 
 /// Parses a request with these fields and `model`.

@@ -3,9 +3,9 @@
 use izar_common::chat::{Conversation, Grammar};
 use izar_common::id::DeploymentId;
 use izar_common::image::Attachment;
-use izar_config::providers::Flavor;
 use izar_hosted::Model;
 use izar_hosted::body::Thinking;
+use izar_hosted::flavor::{Rules, Switch};
 use izar_state::Config;
 use serde_json::Value;
 
@@ -32,7 +32,7 @@ pub fn check(
     let documents = documents(chat, options);
     check_access(config, caller, model, documents)?;
     check_claim(&model.name, claim)?;
-    if let Some(field) = unsupported(chat, options) {
+    if let Some(field) = unsupported(&model.rules, chat, options) {
         return Err(lacks(model, field));
     }
     for attachment in attachments(&chat.messages) {
@@ -92,7 +92,7 @@ fn has_history(options: &Options) -> bool {
 pub fn thinking(model: &Model, options: &Options) -> Result<Thinking, Error> {
     // Most of OpenAI's models refuse the field. The thinking is hidden instead, as for local models.
     let can_follow =
-        |hint: &&Variable| model.settings.flavor != Flavor::Openai || hint.value != false;
+        |hint: &&Variable| model.rules.switch != Switch::ReasoningEffort || hint.value != false;
     let mut thinking = Thinking::default();
     for Variable { name, value, field } in options
         .hints
@@ -145,7 +145,7 @@ pub fn check_claim(model: &DeploymentId, claim: &Claim) -> Result<(), Error> {
 }
 
 /// The first field that a provider would ignore, or that needs tokens or a repeatable answer.
-fn unsupported(chat: &Conversation, options: &Options) -> Option<&'static str> {
+fn unsupported(rules: &Rules, chat: &Conversation, options: &Options) -> Option<&'static str> {
     let is_json = matches!(
         options.grammar,
         None | Some(Grammar::JsonObject | Grammar::JsonSchema(_))
@@ -161,6 +161,7 @@ fn unsupported(chat: &Conversation, options: &Options) -> Option<&'static str> {
             "repetition_penalty",
             options.repetition_penalty.is_some_and(|it| it != 1.0),
         ),
+        ("stop", options.stops.len() > rules.stops),
         ("min_tokens", options.min_tokens > 0),
         ("ignore_eos", options.ignore_eos),
         ("stop_token_ids", !options.stop_tokens.is_empty()),
@@ -180,7 +181,7 @@ fn unsupported(chat: &Conversation, options: &Options) -> Option<&'static str> {
     ];
     fields
         .into_iter()
-        .find_map(|(field, is_set)| is_set.then_some(field))
+        .find_map(|(field, is_set)| (is_set && !rules.sampling.contains(&field)).then_some(field))
 }
 
 fn lacks(model: &Model, field: &str) -> Error {

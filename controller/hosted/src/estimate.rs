@@ -1,0 +1,54 @@
+//! Estimates tokens without the provider's tokenizer. Pure.
+//!
+//! The rates are DeepSeek's rule of thumb: 0.3 tokens for an English character, and 0.6 for a Chinese one.
+
+use izar_common::chat::Conversation;
+
+/// What a chat template adds to each message and each call.
+const FRAME_TOKENS: u32 = 3;
+
+/// A sum in tenths of a token, so that it does not matter how a text is cut.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Estimate(u64);
+
+impl Estimate {
+    /// `image_tokens` is what an image reserves. A typical one needs a quarter of that.
+    pub fn of_chat(chat: &Conversation, image_tokens: u32) -> Self {
+        let mut sum = Self::default();
+        for message in &chat.messages {
+            sum.add_tokens(FRAME_TOKENS);
+            sum.add(&message.content);
+            sum.add(message.reasoning.as_deref().unwrap_or_default());
+            for call in &message.calls {
+                sum.add_tokens(FRAME_TOKENS);
+                sum.add(&call.name);
+                sum.add(&call.arguments);
+            }
+            for _ in &message.attachments {
+                sum.add_tokens(image_tokens.div_ceil(4));
+            }
+        }
+        for tool in &chat.tools {
+            sum.add(&tool.definition.to_string());
+        }
+        sum
+    }
+
+    pub fn add(&mut self, text: &str) {
+        // In UTF-8, these characters have one byte and three bytes. Other scripts fall in between.
+        self.0 += 3 * (text.len() + text.chars().count()) as u64 / 2;
+    }
+
+    pub fn tokens(self) -> u32 {
+        self.0.div_ceil(10).try_into().unwrap_or(u32::MAX)
+    }
+
+    /// With a margin for other tokenizers, to decide what fits into a context.
+    pub fn cautious_tokens(self) -> u32 {
+        Self(self.0 + self.0 / 4).tokens()
+    }
+
+    fn add_tokens(&mut self, tokens: u32) {
+        self.0 += 10 * u64::from(tokens);
+    }
+}

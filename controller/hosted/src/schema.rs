@@ -1,0 +1,222 @@
+//! Checks an answer against a client's JSON schema, with `boon`. Pure, and it can take a second.
+//!
+//! A validator cannot be interrupted, and a few references can make it work for ever. So a cheaper walk first
+//! bounds its work. No reference may leave the schema.
+
+use boon::{Compiler, SchemaIndex, Schemas, SchemeUrlLoader};
+use izar_text::grammar::SCHEMA_BYTES;
+use serde_json::Value;
+
+/// How deep a schema may be nested, and how deep a check may go. Both protect the stack.
+const NESTING: usize = 40;
+const DEPTH: usize = 100;
+/// The work of a check, in pairs of a schema and a value. A failed pair takes some hundred bytes.
+const STEPS: usize = 200_000;
+/// So many bytes of a string, or elements of a list, count as another step.
+const STEP_SIZE: usize = 32;
+/// The patterns of a schema, and the compiled size of each.
+const PATTERNS: usize = 128;
+const PATTERN_BYTES: usize = 512 << 10;
+
+const LOCATION: &str = "https://izar.invalid/schema";
+
+/// A compiled schema.
+pub struct Schema {
+    source: Value,
+    compiled: Schemas,
+    root: SchemaIndex,
+}
+
+impl Schema {
+    /// Returns `None` for a schema that is invalid, or beyond the limits.
+    pub fn new(text: &str) -> Option<Self> {
+        if text.len() > SCHEMA_BYTES {
+            return None;
+        }
+        let mut source: Value = serde_json::from_str(text).ok()?;
+        let keywords = source.as_object_mut()?;
+        keywords.remove("$id");
+        // Generators write draft 7 or a current one, and these differ in how they spell tuples.
+        let is_draft_7 = keywords
+            .remove("$schema")
+            .is_some_and(|url| url.to_string().contains("draft-07"));
+        if !is_plain(&source, 0, &mut 0) {
+            return None;
+        }
+
+        let (mut compiler, mut compiled) = (Compiler::new(), Schemas::new());
+        // The default loader reads files.
+        compiler.use_loader(Box::new(SchemeUrlLoader::new()));
+        compiler.enable_format_assertions();
+        if is_draft_7 {
+            compiler.set_default_draft(boon::Draft::V7);
+        }
+        compiler.add_resource(LOCATION, source.clone()).ok()?;
+        let root = compiler.compile(LOCATION, &mut compiled).ok()?;
+        Some(Self {
+            source,
+            compiled,
+            root,
+        })
+    }
+
+    /// An answer that takes too long to check is not accepted.
+    pub fn accepts(&self, answer: &str) -> bool {
+        serde_json::from_str::<Value>(answer).is_ok_and(|value| {
+            self.is_affordable(&self.source, &value, 0, &mut 0)
+                && self.compiled.validate(&value, self.root).is_ok()
+        })
+    }
+
+    /// Visits at least the pairs that the validator will.
+    fn is_affordable(
+        &self,
+        schema: &Value,
+        value: &Value,
+        depth: usize,
+        steps: &mut usize,
+    ) -> bool {
+        *steps += 1 + (size(value) + size(&schema["enum"]) + size(&schema["required"])) / STEP_SIZE;
+        if *steps > STEPS || depth > DEPTH {
+            return false;
+        }
+        let mut visit =
+            |schema: &Value, value: &Value| self.is_affordable(schema, value, depth + 1, steps);
+        if let Value::Array(all) = schema {
+            return all.iter().all(|one| visit(one, value));
+        }
+        entries(schema).all(|(keyword, inner)| match keyword.as_str() {
+            "$ref" => inner
+                .as_str()
+                .and_then(|path| self.source.pointer(path.strip_prefix('#')?))
+                .is_some_and(|target| visit(target, value)),
+            "allOf" | "anyOf" | "oneOf" | "not" | "if" | "then" | "else" => visit(inner, value),
+            "dependencies" | "dependentSchemas" => entries(inner).all(|(_, one)| visit(one, value)),
+            "properties" => entries(value)
+                .all(|(name, field)| inner.get(name).is_none_or(|one| visit(one, field))),
+            "patternProperties" => {
+                entries(inner).all(|(_, one)| entries(value).all(|(_, field)| visit(one, field)))
+            }
+            "additionalProperties" | "unevaluatedProperties" | "propertyNames" => {
+                entries(value).all(|(_, field)| visit(inner, field))
+            }
+            "items" | "prefixItems" | "additionalItems" | "unevaluatedItems" | "contains" => value
+                .as_array()
+                .into_iter()
+                .flatten()
+                .all(|item| visit(inner, item)),
+            _ => true,
+        })
+    }
+}
+
+/// Whether every object requires all its properties and allows no others, as OpenAI's `strict` demands.
+pub fn is_closed(schema: &Value) -> bool {
+    if let Value::Array(all) = schema {
+        return all.iter().all(is_closed);
+    }
+    let is_object = schema["type"] == "object" || schema["properties"].is_object();
+    let is_open = schema["additionalProperties"].as_bool() != Some(false)
+        || size(&schema["required"]) < size(&schema["properties"]);
+    !(is_object && is_open)
+        && entries(schema).all(|(keyword, inner)| match keyword.as_str() {
+            "properties" | "$defs" | "definitions" => entries(inner).all(|(_, one)| is_closed(one)),
+            "items" | "prefixItems" | "allOf" | "anyOf" | "oneOf" => is_closed(inner),
+            _ => true,
+        })
+}
+
+/// Whether a schema is cheap to compile, and all its references are paths within it.
+fn is_plain(value: &Value, depth: usize, patterns: &mut usize) -> bool {
+    let mut items = value.as_array().into_iter().flatten();
+    depth <= NESTING
+        && items.all(|item| is_plain(item, depth + 1, patterns))
+        && entries(value).all(
+            |(keyword, inner)| match (keyword.as_str(), inner.as_str()) {
+                ("$ref", Some(path)) => {
+                    path == "#" || (path.starts_with("#/") && !path.contains('%'))
+                }
+                ("$id" | "$schema" | "$dynamicRef" | "$recursiveRef", Some(_)) => false,
+                ("pattern", Some(pattern)) => is_small(pattern, patterns),
+                ("patternProperties", _) => {
+                    entries(inner).all(|(pattern, _)| is_small(pattern, patterns))
+                        && is_plain(inner, depth + 1, patterns)
+                }
+                _ => is_plain(inner, depth + 1, patterns),
+            },
+        )
+}
+
+fn is_small(pattern: &str, count: &mut usize) -> bool {
+    *count += 1;
+    // In JSON schemas, these classes have only ASCII.
+    let ascii = pattern
+        .replace(r"\w", "[0-9A-Za-z_]")
+        .replace(r"\d", "[0-9]");
+    *count <= PATTERNS
+        && regex::RegexBuilder::new(&ascii)
+            .size_limit(PATTERN_BYTES)
+            .build()
+            .is_ok()
+}
+
+fn entries(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    value.as_object().into_iter().flatten()
+}
+
+fn size(value: &Value) -> usize {
+    match value {
+        Value::String(text) => text.len(),
+        Value::Array(items) => items.len(),
+        Value::Object(fields) => fields.len(),
+        _ => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn compile(schema: Value) -> Option<Schema> {
+        Schema::new(&schema.to_string())
+    }
+
+    #[test]
+    fn references_and_patterns_are_checked_in_any_order_of_fields() {
+        let fields = json!({"id": {"pattern": r"^\d{3}$"}, "next": {"$ref": "#/$defs/node"}});
+        let node = json!({"type": "object", "properties": fields, "required": ["id"]});
+        let schema = compile(json!({"$defs": {"node": node}, "$ref": "#/$defs/node"})).unwrap();
+        assert!(schema.accepts(r#" {"next": {"id": "002"}, "id": "001"}"#));
+        for wrong in ["Fine.", "{}", r#"{"id": "001", "next": {"id": "2"}}"#] {
+            assert!(!schema.accepts(wrong), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_schema_can_use_neither_files_nor_all_memory_nor_the_whole_stack() {
+        let nested = |depth: usize| (0..depth).fold(json!({}), |inner, _| json!({"items": inner}));
+        assert!(compile(nested(NESTING)).unwrap().accepts("[[1]]"));
+        for schema in [
+            nested(NESTING + 1),
+            json!({"$ref": "other.json"}),
+            json!({"pattern": "(a{999}){99}"}),
+        ] {
+            assert!(compile(schema).is_none());
+        }
+        let lists = compile(json!({"items": {"$ref": "#"}})).unwrap();
+        let accepts = |depth: usize| lists.accepts(&("[".repeat(depth) + &"]".repeat(depth)));
+        assert!(accepts(DEPTH / 2) && !accepts(DEPTH));
+    }
+
+    #[test]
+    fn references_that_double_the_work_end_the_check() {
+        let mut schema = json!({"$ref": "#/$defs/0", "$defs": {"30": {}}});
+        for level in 0..30 {
+            let next = json!({"$ref": format!("#/$defs/{}", level + 1)});
+            schema["$defs"][level.to_string()] = json!({"allOf": [next, next]});
+        }
+        assert!(!compile(schema).unwrap().accepts("1"));
+    }
+}
