@@ -4,11 +4,10 @@
 import { SLOW_MS, change, get } from "./api.js";
 import { button, confirm, h } from "./dom.js";
 import { amount, changed, grid } from "./forms.js";
-import { Loaded, listing, matching, muted, toolbar } from "./parts.js";
+import { Loaded, action, listing, matching, muted, toolbar } from "./parts.js";
+import { MAX_WEIGHT, editRoute } from "./route-editor.js";
 import { number, percent, t, withUnit } from "./text.js";
 import { badge, meter, table } from "./views.js";
-
-const MAX_WEIGHT = 2 ** 32 - 1;
 
 /**
  * The routes and the aliases.
@@ -28,11 +27,10 @@ export function routes(state) {
       (one) => [one.name, ...one.traffic.map((row) => row.model)],
     );
     const aliases = all.filter((one) => one.is_alias);
-    const empty = t(
-      "A route shares a name's requests among models, and falls back to others. Create one with izar routes set.",
-    );
+    const empty = t("A route shares a name's requests among models, and falls back to others.");
+    const create = action(state, t("New route"), () => editRoute(state), { class: "primary" });
     return [
-      toolbar(state, "system"),
+      toolbar(state, "system", create),
       found.length === 0 && table(t("Routes"), { rows: [] }, [], state.find ? undefined : empty),
       found.slice(0, state.rows).map((route) => targets(state, route)),
       found.length > 0 &&
@@ -78,12 +76,30 @@ function targets(state, route) {
     [t("First token, p50"), (row) => withUnit(row.first_token_p50_ms, "ms"), "number"],
     [t("First token, p95"), (row) => withUnit(row.first_token_p95_ms, "ms"), "number"],
   ]);
-  if (state.may("system") && route.targets.length > 1) {
-    element.firstElementChild?.append(
-      button(t("Change weights"), () => changeWeights(state, route), { class: "small" }),
-    );
+  if (state.may("system")) {
+    const small = { class: "small" };
+    const buttons = [
+      route.targets.length > 1 && button(t("Change weights"), () => changeWeights(state, route), small),
+      action(state, t("Edit"), () => editRoute(state, route), small),
+      button(t("Remove"), () => remove(state, route), small),
+    ];
+    element.firstElementChild?.append(h("div", { class: "row" }, buttons));
   }
   return element;
+}
+
+/** @param {State} state @param {Route} route */
+function remove(state, { name }) {
+  const question = {
+    title: t("Remove {0}?", name),
+    effect: t("Requests for this name will fail. Its models keep running."),
+    verb: t("Remove"),
+    danger: true,
+  };
+  confirm(question, async () => {
+    await change("DELETE", `routes/${encodeURIComponent(name)}`);
+    await state.refresh();
+  });
 }
 
 /** @param {State} state @param {Route} route */

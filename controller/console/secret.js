@@ -105,7 +105,7 @@ async function chatModel(policies) {
   );
   const route = routes.find(
     ({ name, targets }) =>
-      deployments.some((one) => one.name === targets[0]?.deployment && chatting.has(one.revision)) &&
+      deployments.some((one) => targets.some((to) => to.deployment === one.name) && chatting.has(one.revision)) &&
       policies.every((policy) => policy.models?.includes(name) ?? true),
   );
   return (allowed.find((one) => one.ready > 0) ?? allowed.at(0) ?? route)?.name ?? null;

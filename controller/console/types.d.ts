@@ -132,6 +132,7 @@ interface Spent {
   prompt_tokens: number;
   completion_tokens: number;
   reserved_tokens: number;
+  estimated_tokens?: number;
 }
 
 type Dimension = "tenant" | "project" | "key" | "model";

@@ -103,6 +103,7 @@ export function report(state, dimensions, load) {
       const { lines, notes, displayNames, incomplete } = loaded;
       const by = dimensions[grouping.input.selectedIndex];
       const { chosen, groups, total, plots } = (summary ??= summarize(lines, [...only], by, period.days()));
+      const estimated = chosen.reduce((sum, line) => sum + (line.estimated_tokens ?? 0), 0);
       const share = (/** @type {Spent} */ row) => (100 * tokens(row)) / (tokens(total) || 1);
       const note = (/** @type {UsageLine} */ row) => (by === "key" ? notes : displayNames?.[by])?.get(row[by]);
       const name = ["izar-usage", ...period.days().filter(Boolean), ...only.values()].join("_");
@@ -128,6 +129,7 @@ export function report(state, dimensions, load) {
           tile(t("Calls"), total.calls),
           tile(t("Tokens in"), total.prompt_tokens),
           tile(t("Tokens out"), total.completion_tokens),
+          estimated > 0 && tile(t("Estimated tokens"), estimated),
         ),
         h(
           "div",

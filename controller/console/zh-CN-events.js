@@ -43,6 +43,7 @@ export const EVENTS = {
   model_removed: "删除了模型 {name} 的一个版本",
   model_key_sent: "向节点代理 {agent} 发送了加密模型的密钥",
   deployed: "部署或修改了模型服务 {deployment}，副本数为 {replicas}",
+  usage_estimated: "{model} 未报告完整用量，其中 {tokens} 个 token 为估算值",
   scaled: "模型服务 {deployment} 的副本数由 {from} 自动调整为 {to}",
   undeployed: "删除了模型服务 {deployment}",
   alias_set: ["别名 {alias} 已指向 {deployment}", "删除了别名 {alias}"],

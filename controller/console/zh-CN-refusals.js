@@ -223,8 +223,6 @@ export const REFUSALS = {
   "there is no deployment {0}": "模型服务 {0} 不存在",
   "route {0} has no weighted target {1}; add it with izar routes set":
     "路由 {0} 没有带权重的目标 {1}，请用 izar routes set 添加",
-  "{0} is hosted, so it must be the only target, without a weight, or the last fall-back":
-    "{0} 是托管模型，只能作为唯一且不带权重的目标，或最后一个备用目标",
   "it has more than {0} targets and fall-backs": "目标和备用目标超过 {0} 个",
   "it has no target": "没有目标",
   "all its weights are zero": "权重不能全部为 0",

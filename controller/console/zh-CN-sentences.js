@@ -72,6 +72,22 @@ export const SENTENCES = {
   "key {0} or its project has expired": "{0} 或其所属项目已过期",
   "the scopes of key {0} or its project do not allow this": "此操作超出 {0} 或其所属项目的权限范围",
 
+  // Why a hosted model fails its probe.
+  "the hosted model {0} fails its probe: the provider {1}": "托管模型 {0} 探测失败：服务商{*1}",
+  "cannot be reached: {0}": "无法连接：{0}",
+  "cannot be reached through its proxy: {0}; an operator must check proxy, proxy_user and proxy_password_file":
+    "无法经代理连接：{0}。请检查 proxy、proxy_user 和 proxy_password_file",
+  "cannot be reached: {0}; an operator must check its certificate and ca": "无法连接：{0}。请检查其证书和 ca",
+  "closed the connection without an answer: {0}": "未作应答即断开连接：{0}",
+  "does not accept Izar's key; an operator must correct its secret_file": "不接受 Izar 的 API Key，请更正 secret_file",
+  "does not know the path or the model; an operator must correct its url or models":
+    "没有该路径或模型，请更正 url 或 models",
+  "says that the account is unpaid, or its balance is used up": "提示账户欠费或余额不足",
+  "answered with status {0}: {1}": "返回状态码 {0}",
+  "sent no part of the answer for {0} ms": "在 {0} 毫秒内未返回任何内容",
+  "cut its stream before the answer was complete": "在回答完成前中断了输出",
+  "sent something other than a chat's stream of events": "返回的不是对话事件流",
+
   // Why a deployment was scaled.
   "requests kept waiting for {0} s": "请求持续排队达 {0} 秒",
   "{0} soon after a drain; for {1} s, the next drain needs a lower load":

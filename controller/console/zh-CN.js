@@ -9,8 +9,19 @@ export default {
   "A project's keys share its quota and its knowledge bases.": "同一项目的 API Key 共用配额和知识库。",
   "A request must satisfy the scope and quota of both the key and its project.":
     "请求须同时满足 API Key 及其项目的权限范围和配额。",
-  "A route shares a name's requests among models, and falls back to others. Create one with izar routes set.":
-    "路由把同一名称的请求分配给多个模型，并可转到备用模型。请用 izar routes set 创建。",
+  "A route shares a name's requests among models, and falls back to others.":
+    "路由把同一名称的请求分配给多个模型，并可转到备用模型。",
+  "A route has this name already.": "已有同名的路由。",
+  "Add a fall-back": "添加备用模型",
+  "Add a target": "添加目标",
+  "Estimated tokens": "其中估算的 token",
+  "Fall-back {0}": "备用模型 {0}",
+  "New route": "新建路由",
+  "Requests for this name will fail. Its models keep running.": "使用该名称的请求将失败，其中的模型继续运行。",
+  "Target {0}": "目标 {0}",
+  "Targets share the requests by weight. Only fall-backs take those of a model that is down.":
+    "各目标按权重分担请求。某个模型不可用时，其请求只会转给备用模型。",
+  "Weight {0}": "权重 {0}",
   "A tenant is a department or a customer. Its data is kept apart from that of others.":
     "租户对应一个部门或客户，各租户的数据分开存放。",
   "API key": "API Key",

@@ -54,6 +54,7 @@ const FILES: &[(&str, &str)] = files![
     "projects.js",
     "providers.js",
     "pull.js",
+    "route-editor.js",
     "routes.js",
     "scaling.js",
     "secret.js",
