@@ -28,6 +28,7 @@ controller:
   extraSecrets: []
   # TOML that is appended to the configuration, such as [alerts] or [traces].
   # A collector without TLS needs `allow_http = true` in [traces].
+  # A hosted provider and its proxy go here too, with their key and password in extraSecrets; see docs/hosted.md.
   config: ""
   # The SHA-256 of the bearer token for /metrics. Empty: /metrics is off.
   metricsTokenSha256: ""

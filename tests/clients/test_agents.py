@@ -190,10 +190,41 @@ class Scripted(Isolated):
         self.izar("projects set far")
         self.izar(f"filters set far {self.folder}/list.txt")
         self.izar("providers allow far far")
-        self.izar("routes set far far/deepseek-chat")
+        self.izar("routes set far far/deepseek-flash")
         asyncio.run(converse())
         self.assertEqual(self.calls, ["13812345678"] * 4)
         self.assertNotRegex(json.dumps(self.provider.requests), "13812345678|13987654321")
+
+    def test_frameworks_force_a_tool_and_get_a_typed_answer_through_deepseeks_validator(self):
+        def reply(body):
+            if body["messages"][-1]["role"] != "tool":
+                return hosted.calls("get_stock", '{"item": "bolts"}')
+            stock = json.dumps({"count": int(body["messages"][-1]["content"])})
+            return hosted.calls("final_result", stock) if "tool_choice" in body else hosted.says(stock)
+
+        async def converse():
+            async with openai.AsyncOpenAI() as client:
+                for dialect in (agents.OpenAIResponsesModel, agents.OpenAIChatCompletionsModel):
+                    for choice in ("required", "get_stock"):
+                        forced = agents.ModelSettings(tool_choice=choice)
+                        clerk = self.clerk(dialect("far", client), model_settings=forced)
+                        quiet = agents.RunConfig(tracing_disabled=True)
+                        yield (await agents.Runner.run(clerk, QUESTION, run_config=quiet)).final_output
+            for api in ("openai-chat", "openai-responses"):
+                for output in (Stock, pydantic_ai.NativeOutput(Stock)):
+                    agent = pydantic_ai.Agent(f"{api}:far", tools=[self.tool], output_type=output)
+                    yield (await agent.run(QUESTION)).output
+
+        async def collect():
+            return [one async for one in converse()]
+
+        self.provider.reset()
+        self.provider.script = lambda body: hosted.validate(body) or reply(body)
+        self.izar("providers allow far default")
+        self.izar("routes set far far/deepseek-flash")
+        self.assertEqual(asyncio.run(collect()), [Stock(count=417)] * 8)
+        self.assertEqual(self.calls, ["bolts"] * 8)
+        self.assertEqual(sum("tool_choice" in body for _, body in self.provider.requests), 8)
 
 
 class Trained(Isolated):

@@ -20,6 +20,7 @@ DOWNLOADS = {
     "test_format0": "softhsm",
     "test_guard_services.RealModel": "hub",
     "test_hospital": "hub",
+    "test_providers.Proxy": "npm",
     "test_routes.Llama": "smollm2",
     "test_routes.RealCanary": "smollm2",
     "test_stored": "softhsm",

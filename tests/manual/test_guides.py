@@ -4,6 +4,7 @@ import re
 import time
 
 import forms
+import hosted
 from reader import CHAT, COMMAND_S, LAST_REQUEST, PROGRAMS, SECRET, Reader
 
 
@@ -140,11 +141,24 @@ class WithEcho(Reader):
         self.configure(self.block("[audit]"))
         self.follow()
 
+    def provider(self):
+        """The address of a stand-in."""
+        provider = self.enterContext(hosted.Provider())
+        provider.script = hosted.answer
+        return f"http://127.0.0.1:{provider.port}"
+
+    def test_existing_servers(self):
+        self.start()
+        self.open("existing-servers")
+        self.names["http://192.0.2.21:8000"] = self.provider()
+        self.configure(self.block("[providers"))
+        self.do("izar models deploy echo --name prod --wait")
+        self.follow()
+
     def test_hosted(self):
         self.start()
         self.open("hosted")
-        # The guide sends the provider no request.
-        self.names["https://api.deepseek.com"] = self.ready()["plaintext_endpoint"]
+        self.names["https://api.deepseek.com"] = self.provider()
         self.save("etc/izar/deepseek.secret", "secret")
         self.configure(self.block("[providers"))
         self.do("izar models deploy echo --name prod --wait")

@@ -28,6 +28,12 @@ def only_tls_1_2(certificate: Path) -> ssl.SSLContext:
     return context
 
 
+def free_port() -> int:
+    """For a program that cannot choose its own, or for an address at which nothing listens."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        return int(free.getsockname()[1])
+
+
 class Server(socketserver.ThreadingTCPServer):
     """Listens on loopback, and calls `talk` for each connection."""
 

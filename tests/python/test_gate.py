@@ -65,7 +65,7 @@ class Gate(routes.Hosting):
         settings = f'[guards.names]\nurl = "http://127.0.0.1:{cls.guard.port}"\ntimeout_ms = 60000\n'
         settings += f'api_key_file = "{cls.folder}/guard.secret"\n'
         cls.reconfigure(0, lambda text: text + cls.provider.settings("far") + settings)
-        cls.izar("routes set far far/deepseek-chat")
+        cls.izar("routes set far far/deepseek-flash")
 
     def setUp(self):
         super().setUp()
@@ -147,6 +147,7 @@ class Gate(routes.Hosting):
 
         draw = random.Random(SEED)
         self.set_list("\n".join([f"[personal] mask {KINDS}", *NAMES]))
+        self.provider.script = lambda _: hosted.says('{"a": "Fine."}')
         self.assertTrue(all("Fine." in answer for *_, answer in self.planted(draw, 2)))
         self.set_list(f"[personal] mask {KINDS}")
         self.set_guard()

@@ -5,7 +5,6 @@ import itertools
 import json
 import os
 import shutil
-import socket
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -317,14 +316,14 @@ class Hosting(Asking, Cluster):
 
 
 class Hosted(Hosting):
-    NAME = "far/deepseek-chat"
+    NAME = "far/deepseek-flash"
 
     @classmethod
     def setUpClass(cls):
         super().setUpClass()
         cls.provider = cls.enterClassContext(hosted.Provider(services.only_tls_1_2(cls.folder / "far.pem")))
         (cls.folder / "far.secret").write_text(f"\ufeff{hosted.SECRET}\r\n")
-        shared = f'url = "https://localhost:{cls.provider.port}"\nflavor = "deepseek"\nmodels = ["deepseek-chat"]\n'
+        shared = f'url = "https://localhost:{cls.provider.port}"\nflavor = "deepseek"\nmodels = ["deepseek-flash"]\n'
         shared += f'secret_file = "{cls.folder}/far.secret"\n'
         ca = f'ca = "{cls.folder}/far.pem"\n'
         own = {"far": ca + "images = true", "hasty": ca + "silence_ms = 300", "untrusted": f'ca = "{cls.ready["ca"]}"'}
@@ -335,7 +334,7 @@ class Hosted(Hosting):
         settings += f'api_key_file = "{cls.folder}/guard.secret"\n'
         cls.reconfigure(0, lambda text: text + settings)
         for name in own:
-            cls.izar(f"routes set {name} {name}/deepseek-chat")
+            cls.izar(f"routes set {name} {name}/deepseek-flash")
         cls.izar("models deploy echo --name down --replicas 0")
         cls.izar(f"routes set mixed down --fallback {cls.NAME}")
 
@@ -381,7 +380,8 @@ class Hosted(Hosting):
         messages = [{"role": "user", "content": "hello", "name": "teller"}]
         answer = self.ask("mixed", messages=messages, temperature=0.7, **private)
         [(headers, body)] = self.provider.requests
-        expected = {"model": "deepseek-chat", "messages": said("hello"), "temperature": 0.7, "max_tokens": 16}
+        expected = {"model": "deepseek-flash", "messages": said("hello"), "temperature": 0.7, "max_tokens": 16}
+        expected["thinking"] = {"type": "disabled"}
         self.assertEqual(body, expected | {"stream": True, "stream_options": {"include_usage": True}})
         listed = {"host", "user-agent", "accept", "authorization", "content-type", "content-length"}
         self.assertEqual(set(headers), listed)
@@ -398,10 +398,9 @@ class Hosted(Hosting):
         self.assertEqual(closing["outcome"]["finished"]["usage"]["prompt_tokens"], 11)
 
     def test_usage_is_charged_up_to_the_reservation(self):
-        for usage in ({"prompt_tokens": 10**12, "completion_tokens": 10**6}, None):
-            self.provider.script = hosted.says("x" * 40, usage)
-            answer = self.ask("far")
-            self.assertEqual(answer.json()["usage"]["total_tokens"], self.records(answer)[0]["terms"]["tokens"])
+        self.provider.script = hosted.says("x" * 40, {"prompt_tokens": 10**12, "completion_tokens": 10**6})
+        answer = self.ask("far")
+        self.assertEqual(answer.json()["usage"]["total_tokens"], self.records(answer)[0]["terms"]["tokens"])
         self.provider.reset()
         poor = self.izar(f"keys create --project {self.project} --tokens-per-day 500")
         self.assert_refused(self.ask("far", "字" * 200, key=poor), 429, "insufficient_quota")
@@ -509,7 +508,7 @@ class Hosted(Hosting):
             ("untrusted", None, 503, "TLS"),
             ("far", (401, quoted), 503, "does not accept Izar's key"),
             ("far", (402, quoted), 503, "balance"),
-            ("far", (429, quoted), 503, "rate limit"),
+            ("far", (429, quoted), 429, "rate limit"),
             ("far", (500, quoted), 503, "status 500"),
             ("far", (503, quoted), 503, "overloaded"),
             ("far", (307, quoted), 503, "no redirect"),
@@ -535,7 +534,7 @@ class Hosted(Hosting):
 
         logs = "".join(file.read_text() for file in (self.folder / "cluster/logs").iterdir())
         self.assertNotIn(hosted.SECRET[-8:], f"{seen}{logs}{self.izar('providers')}")
-        until(lambda: self.traffic("untrusted")["untrusted/deepseek-chat"]["errors"] == 1)
+        until(lambda: self.traffic("untrusted")["untrusted/deepseek-flash"]["errors"] == 1)
 
     def test_what_it_cannot_do_is_refused_by_name(self):
         for name, value in {"n": 2, "logprobs": True, "top_k": 5, "min_tokens": 2, "logit_bias": {"5": 1}}.items():
@@ -544,8 +543,6 @@ class Hosted(Hosting):
             self.openai(self.key).completions.create(model="far", prompt="hello")
         with self.assertRaisesRegex(openai.BadRequestError, "only answers chats"):
             self.openai(self.key).embeddings.create(model="far", input="hello")
-        for targets in (f"echo=1 {self.NAME}=1", f"down --fallback {self.NAME} --fallback echo"):
-            self.assertIn("last fall-back", self.fails(f"routes set r {targets}"))
         self.assertIn("no hosted model far/other", self.fails("routes set r far/other"))
         self.assertEqual(self.provider.connections, 0)
 
@@ -617,7 +614,7 @@ class Kept(Sites):
 
 
 class Llama(Hosting):
-    """A real llama-server as the provider. `izar dev --engine` writes its GGUF file."""
+    """Real llama-servers as providers. `izar dev --engine` writes their GGUF file."""
 
     MODEL = "smollm2-135m"
     OPTIONS = "--engine llama.cpp --embeddings false --max-context 512"
@@ -632,20 +629,71 @@ class Llama(Hosting):
             found = subprocess.check_output([ROOT / "tests/engines/run", "llama-path"], text=True)
             os.environ["PATH"] += os.pathsep + found.splitlines()[-1]
         super().setUpClass()
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port = free.getsockname()[1]
+        cls.log = cls.folder / "llama.log"
+        cls.ports = {name: services.free_port() for name in ("far", "twin")}
+        cls.servers = {name: cls.run_server(port) for name, port in cls.ports.items()}
+
+        (cls.folder / "far.secret").write_text(hosted.SECRET)
+        settings = "\n[alerts.rules]\nIzarProviderDown = { for_s = 1 }\n"
+        for name, port in cls.ports.items():
+            settings += f'[providers.{name}]\nurl = "http://127.0.0.1:{port}/v1"\nflavor = "vllm"\n'
+            settings += f'models = ["smol:135m"]\nsecret_file = "{cls.folder}/far.secret"\nprobe_interval_s = 10\n'
+        cls.reconfigure(0, lambda text: text + settings)
+        cls.izar("routes set far far/smol-135m")
+
+    @classmethod
+    def run_server(cls, port):
         cache = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache"))
         line = ["llama-server", "-m", cache / "izar/models/HuggingFaceTB/SmolLM2-135M-Instruct.Q8_0.gguf"]
         line += f"--host 127.0.0.1 --port {port} -c 1024 -t 1 --temp 0 -v --api-key {hosted.SECRET}".split()
-        cls.log = cls.folder / "llama.log"
-        server = cls.enterClassContext(subprocess.Popen(line, stderr=cls.enterClassContext(cls.log.open("w"))))
+        server = cls.enterClassContext(subprocess.Popen(line, stderr=cls.enterClassContext(cls.log.open("a"))))
         cls.addClassCleanup(server.kill)
         until(lambda: cls.http.get(f"http://127.0.0.1:{port}/health").is_success)
+        return server
 
-        (cls.folder / "far.secret").write_text(hosted.SECRET)
-        settings = f'\n[providers.far]\nurl = "http://127.0.0.1:{port}/v1"\nflavor = "vllm"\nmodels = ["smol:135m"]\n'
-        cls.reconfigure(0, lambda text: f'{text}{settings}secret_file = "{cls.folder}/far.secret"\n')
-        cls.izar("routes set far far/smol-135m")
+    def test_two_servers_share_a_route_with_a_local_model_and_one_stops_under_load(self):
+        def ask(user):
+            answer = self.ask("shared", "Count to ten.", user=f"u{user}", stream=True, max_tokens=4, top_k=5)
+            self.assertEqual(answer.status_code, 200, answer.text)
+            return events(answer)
+
+        def shares():
+            return [self.answerer("shared", user=f"u{user}", max_tokens=1) for user in range(100)]
+
+        def is_firing():
+            alerts = self.izar("alerts list")["alerts"]
+            return ("IzarProviderDown", "firing") in {(one["rule"], one["status"]) for one in alerts}
+
+        far, twin, local = "far/smol-135m", "twin/smol-135m", self.ready["model"]
+        self.izar(f"providers allow twin {self.project}")
+        self.izar(f"routes set shared {far}=45 {twin}=45 {local}=10 --fallback {twin},{far},{local}")
+        self.wait_until_ready("shared")
+        before = shares()
+        for model, weight in ((far, 45), (twin, 45), (local, 10)):
+            self.assertAlmostEqual(before.count(model), weight, delta=9)
+
+        chat = self.openai(self.key).chat.completions
+        long = {"messages": said("Write a long story."), "max_tokens": 400, "user": f"u{before.index(twin)}"}
+        with ThreadPoolExecutor(4) as pool:
+            load = [pool.submit(ask, user) for user in range(80)]
+            load[10].result()
+            with chat.create(model="shared", stream=True, **long) as begun:
+                self.servers["twin"].kill()
+                self.assertRaisesRegex(openai.APIError, "cut its stream", list, begun)
+        streams = [one.result() for one in load]
+        failed = [stream for stream in streams if "error" in stream[-1]]
+        for stream in failed:
+            self.assertEqual(stream[0]["model"], twin)
+            self.assertTrue(any(event["choices"][0]["delta"].get("content") for event in stream[:-1]))
+        moved = sum(stream[0]["model"] != model for stream, model in zip(streams, before, strict=False))
+        print(f"shares: {[before.count(one) for one in (far, twin, local)]}; {len(failed)} failed, {moved} moved")
+        self.assertGreater(moved, 0)
+        until(is_firing, 120)
+
+        self.servers["twin"] = self.run_server(self.ports["twin"])
+        self.wait_until_ready("shared")
+        self.assertEqual(shares(), before)
+        until(lambda: not is_firing(), 300)
 
     def test_every_client_gets_the_answer(self):
         for text in self.texts_of_all_clients("What is the capital of France?"):

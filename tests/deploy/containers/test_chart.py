@@ -64,6 +64,15 @@ class Templates(unittest.TestCase):
                 for version in ("1.25", "1.37"):
                     kubernetes_validate.validate(one, version, strict=True)
 
+    def test_the_guides_provider_gets_its_proxy_and_its_secrets(self):
+        guide = (CONTAINERS.parent / "docs/hosted.md").read_text()
+        objects = render(yaml.safe_load(guide.split("```yaml\n")[1].split("```")[0]))
+        settings = objects["ConfigMap", "izar-controller"]["data"]["values.toml"]
+        self.assertIn('\nproxy_password_file = "credential:proxy.secret"\n', settings)
+        volumes = objects["StatefulSet", "izar-controller"]["spec"]["template"]["spec"]["volumes"]
+        [secrets] = [one["projected"]["sources"] for one in volumes if one["name"] == "secrets"]
+        self.assertIn({"secret": {"name": "izar-providers"}}, secrets)
+
     def test_gpus_memory_model_and_batch_size_reach_the_pods(self):
         objects = render(EVERYTHING)
         limits = main_container(objects, "izar-agent")["resources"]["limits"]

@@ -14,14 +14,14 @@ controller_trusted_proxies: {}
 # More tables for controller.toml, as in {limits: {connections: 1000}, raft: {tick_ms: 20}}.
 # Guards, hosted providers and audit.user_header go here too; see docs/configuration.md.
 controller_settings: {}
-# Secrets of alert receivers, guards, hosted providers, Redis, the KMS and the object store, from a vault, as in {smtp: …}.
+# Secrets of alert receivers, guards, hosted providers and their proxies, Redis, the KMS and the object store, from a vault, as in {smtp: …}.
 # Each becomes /etc/izar/NAME.secret.
 controller_secrets: {}
 # More settings for the link to the other site, as in {model_mbit: 100, drills: true}.
 controller_partner: {}
 # Networks of clients, controllers and agents. Default: those in the unit, which are all private networks.
 controller_networks: []
-# Networks to allow in addition, such as those of a hosted provider. Trusted proxies are always allowed.
+# Networks to allow in addition, such as those of a hosted provider or its proxy. Trusted proxies are always allowed.
 controller_extra_networks: []
 # A directory for model files, as in /srv/models. Empty: they are in the data directory.
 controller_models_dir: ""
