@@ -22,11 +22,13 @@ pub mod model {
 #[path = "../../agent/cpu/src"]
 pub mod cpu {
     pub mod attention;
+    pub mod cores;
     pub mod integers;
     pub mod isa;
     pub mod kept;
     pub mod linear;
     pub mod memory;
+    pub mod numa;
     pub mod pack;
     pub mod pool;
     pub mod rounding;

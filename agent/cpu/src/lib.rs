@@ -12,6 +12,7 @@
 )]
 
 pub mod attention;
+pub mod cores;
 pub mod experts;
 pub mod heads;
 pub mod integers;

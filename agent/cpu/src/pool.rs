@@ -6,19 +6,22 @@
 //! sleeps. During a step it finds the next operation while it spins; an idle process uses no CPU
 //! time. It never matters which thread runs a task, because no two tasks write to the same memory.
 //!
+//! While other workers are busy, some threads stay asleep; see [`cores`].
+//!
 //! Training has a second pool, whose threads only get idle time.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Condvar, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::Duration;
+use std::thread::Thread;
+use std::time::{Duration, Instant};
 
 use izar_common::priority;
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::unistd::Pid;
 
-use super::numa;
+use super::{cores, numa};
 
 /// Rounds of spinning before a thread sleeps, about 50 µs. Longer than the pauses between the
 /// operations of a step, and too short to show in the load of an idle machine.
@@ -31,6 +34,9 @@ const WAITS: u32 = 200;
 /// After as many yields again, the caller of the idle pool sleeps for this long. A thread that was
 /// interrupted within a task only moves to a core on which nothing runs.
 const NAP: Duration = Duration::from_micros(20);
+
+/// How often a busy pool looks for other busy workers, which takes a few microseconds.
+const SHARE_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The number of threads, and the CPUs they run on.
 #[derive(Debug, Clone, Default)]
@@ -97,10 +103,19 @@ struct Job {
 /// Threads that run the tasks of one operation after another.
 pub struct Pool {
     shared: &'static Shared,
-    /// The number of the last operation. The caller holds the lock while its operation runs.
-    turn: Mutex<u32>,
+    /// The caller holds the lock while its operation runs.
+    turn: Mutex<Turn>,
     threads: usize,
+    /// All threads but the caller's.
+    helpers: Vec<Thread>,
     cpus: Vec<u32>,
+}
+
+struct Turn {
+    /// The number of the last operation.
+    epoch: u32,
+    /// When to look at the other workers again.
+    share_due: Instant,
 }
 
 struct Shared {
@@ -110,6 +125,8 @@ struct Shared {
     ticket: AtomicU64,
     /// How many tasks of the current operation are finished.
     done: AtomicU32,
+    /// Threads with this index or a higher one are parked.
+    usable: AtomicUsize,
     job: Mutex<Option<Job>>,
     panicked: AtomicBool,
     sleepers: Mutex<usize>,
@@ -206,35 +223,41 @@ pub fn chunks<T: Send>(items: &mut [T], width: usize, one: impl Fn(usize, &mut [
 
 impl Pool {
     fn new(places: &Threads) -> Self {
-        let cores = || std::thread::available_parallelism().map_or(1, usize::from);
         let threads = if places.count == 0 {
-            cores()
+            cores::count()
         } else {
             places.count
         };
         let shared: &'static Shared = Box::leak(Box::new(Shared {
             ticket: AtomicU64::new(0),
             done: AtomicU32::new(0),
+            usable: AtomicUsize::new(threads),
             job: Mutex::new(None),
             panicked: AtomicBool::new(false),
             sleepers: Mutex::new(0),
             wake: Condvar::new(),
         }));
+        let mut helpers = Vec::new();
         for index in 1..threads {
             let places = places.clone();
             let work = move || {
                 places.bind(index);
                 INSIDE.set(true);
-                shared.help()
+                shared.help(index)
             };
-            std::thread::Builder::new()
+            let helper = std::thread::Builder::new()
                 .name(format!("kernel-{index}"))
                 .spawn(work)
                 .expect("a thread can be started");
+            helpers.push(helper.thread().clone());
         }
         Self {
             shared,
-            turn: Mutex::new(0),
+            turn: Mutex::new(Turn {
+                epoch: 0,
+                share_due: Instant::now(),
+            }),
+            helpers,
             threads,
             cpus: places.cpus.clone(),
         }
@@ -248,17 +271,22 @@ impl Pool {
         } else {
             self.turn.try_lock().ok()
         };
-        let Some(mut epoch) = turn else {
+        let Some(mut turn) = turn else {
             return (0..tasks).for_each(task);
         };
-        *epoch = epoch.wrapping_add(1);
+        let now = Instant::now();
+        if now >= turn.share_due {
+            turn.share_due = now + SHARE_INTERVAL;
+            self.limit(cores::usable(self.threads));
+        }
+        turn.epoch = turn.epoch.wrapping_add(1);
         let shared = self.shared;
         // SAFETY: only the lifetime is changed. The closure is called only for tasks taken from the
         // current operation's ticket, and this function does not return, not even with a panic,
         // before all of them are finished.
         let task = unsafe { std::mem::transmute::<*const Task<'_>, *const Task<'static>>(task) };
         let job = Job {
-            epoch: *epoch,
+            epoch: turn.epoch,
             task,
             tasks: u32::try_from(tasks).expect("tasks are counted in 32 bits"),
         };
@@ -285,8 +313,16 @@ impl Pool {
             }
         }
         let panicked = shared.panicked.swap(false, Ordering::Relaxed);
-        drop(epoch);
+        drop(turn);
         assert!(!panicked, "a kernel panicked");
+    }
+
+    /// Lets only this many threads take part in operations, including the caller's.
+    fn limit(&self, usable: usize) {
+        let before = self.shared.usable.swap(usable, Ordering::SeqCst);
+        for index in before..usable {
+            self.helpers[index - 1].unpark();
+        }
     }
 }
 
@@ -318,10 +354,13 @@ impl Shared {
     }
 
     /// The loop of a thread: waits for an operation and helps with it.
-    fn help(&self) -> ! {
+    fn help(&self, index: usize) -> ! {
         let mut seen = 0;
         loop {
             self.wait(seen);
+            while index >= self.usable.load(Ordering::Acquire) {
+                std::thread::park();
+            }
             let job = lock(&self.job).expect("a ticket is set after its job");
             seen = job.epoch;
             self.work_on(job);
@@ -446,6 +485,20 @@ mod tests {
             });
             assert_eq!(done.load(Ordering::Relaxed), 64);
         }
+    }
+
+    #[test]
+    fn threads_beyond_the_limit_rest_until_it_rises() {
+        let pool = Pool::new(&Threads::any(3));
+        lock(&pool.turn).share_due += Duration::from_secs(3600);
+        pool.limit(1);
+        let caller = std::thread::current().id();
+        pool.run(1000, &|_| {
+            assert_eq!(std::thread::current().id(), caller);
+        });
+        pool.limit(3);
+        let all = std::sync::Barrier::new(3);
+        pool.run(3, &|_| _ = all.wait());
     }
 
     #[test]

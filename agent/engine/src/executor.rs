@@ -15,6 +15,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Instant;
 
 use izar_common::chat::Token;
+use izar_kernels::cpu::cores;
 use izar_kernels::cpu::pool::{self, Threads};
 use izar_kernels::cuda::panic_message;
 use izar_kernels::dry_run;
@@ -194,7 +195,9 @@ fn work<S: Send, F: Send, R: Send, C: FnMut(S, &AtomicBool) -> Option<R> + Send>
     say(Outcome::Loaded(facts));
     while let Ok(step) = steps.recv() {
         let begun = Instant::now();
+        let claim = cores::claim();
         let results = guarded(|| pool.install(|| compute(step, stop)));
+        drop(claim);
         say(match results.map_err(Outcome::Broken)? {
             Some(results) => Outcome::Stepped {
                 results,

@@ -70,7 +70,7 @@ impl Load {
     /// The threads of one process.
     pub fn threads(&self, rank: usize) -> Threads {
         let all = match self.engine.threads {
-            0 => std::thread::available_parallelism().map_or(1, usize::from),
+            0 => izar_kernels::cpu::cores::count(),
             threads => threads as usize,
         };
         // The cards of a split model are all in one process.

@@ -58,7 +58,7 @@ impl EngineArguments {
     /// The number of threads.
     pub fn threads(&self) -> usize {
         match self.threads {
-            0 => std::thread::available_parallelism().map_or(1, usize::from),
+            0 => izar_kernels::cpu::cores::count(),
             threads => threads as usize,
         }
     }
