@@ -111,6 +111,16 @@ pub fn shared_cpus(nodes: &[Node], others: &[(Need, &[u32])], need: Need) -> Vec
     repeated.copied().collect()
 }
 
+/// Like [`shared_cpus`], for a worker that may use every core: all nodes, or all `configured` CPUs.
+pub fn all_cpus(nodes: &[Node], configured: &[u32], need: Need) -> Vec<u32> {
+    if configured.is_empty() {
+        // Nodes list hyperthreads, so half of them would seem to hold a thread for each core.
+        let threads = nodes.iter().map(|node| node.cpus.len() as u32).sum();
+        return shared_cpus(nodes, &[], Need { threads, ..need });
+    }
+    configured.repeat(2 * need.processes as usize)
+}
+
 /// Occupies one node that can hold a process, else several, the least busy first. Returns their CPUs.
 fn take_nodes(rooms: &mut [Room<'_>], threads: usize, bytes: u64) -> Vec<u32> {
     let mut chosen: Vec<&mut Room<'_>> = rooms.iter_mut().collect();
@@ -213,6 +223,14 @@ mod tests {
         assert_eq!(place(&[8, 6], &[need(12, 2, 180)]), "0 1");
         assert_eq!(place(&[8, 8], &[need(16, 4, 100)]), "0 1 0 1");
         assert_eq!(place(&[4; 4], &[need(16, 2, 100)]), "0+1 2+3");
+    }
+
+    #[test]
+    fn a_worker_that_shares_the_cores_gets_all_nodes_despite_hyperthreads() {
+        let nodes = server(&[2, 2]);
+        assert_eq!(all_cpus(&nodes, &[], need(2, 1, 1)), [0, 1, 10, 11, 0]);
+        assert_eq!(all_cpus(&nodes, &[], need(2, 2, 1)), [0, 1, 0, 10, 11, 10]);
+        assert_eq!(all_cpus(&nodes, &[1, 10], need(2, 1, 1)), [1, 10, 1, 10]);
     }
 
     #[test]

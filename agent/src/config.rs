@@ -96,11 +96,13 @@ const DRAIN_MS: u64 = 170_000;
 #[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Engine {
-    /// Threads per worker. The default, 0, divides the cores among the workers. At most 1024.
+    /// Threads per worker. With the default, 0, a worker uses all physical cores, and shares them while others
+    /// are busy. At most 1024.
     pub threads: u32,
     /// The CPUs to bind worker threads to, one thread each, as Linux numbers them: `"0-7,16"`. A
     /// worker takes free ones, from one NUMA node if it can. If too few are free, its threads are not
     /// bound. Default: threads are only bound to NUMA nodes. The threads of a worker on cards share all of its CPUs.
+    /// Workers on CPUs without a number of threads share the whole list.
     pub cpus: Option<Cpus>,
     /// How many seconds an NVIDIA card may take for one step, of starting up or of computing. 1 to
     /// 86,400. Default: the environment variable `IZAR_CARD_TIMEOUT_S`, or 50.

@@ -92,6 +92,8 @@ impl Daemon {
                 None => izar_kernels::startup::allows_graphs()?,
             },
             cores: facts.cores,
+            gpus: facts.gpus,
+            data_dir: config.data_dir.clone(),
             engines: config.engines,
             log_level: config.log.level.clone(),
             kernel_report: config

@@ -31,5 +31,6 @@ pub mod probe;
 pub mod reconcile;
 pub mod repair_helper;
 pub mod repairs;
+mod threads;
 mod troubles;
 pub mod worker;

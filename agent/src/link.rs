@@ -18,7 +18,7 @@ use izar_common::quic::{Connection, Endpoint, Profile, Receiver, Sender};
 use izar_common::tasks;
 use izar_common::tls::Certificates;
 use izar_common::vitals::Vital;
-use izar_common::wire::agent::{Cards, Down, FellBack, Troubles, Up, Used};
+use izar_common::wire::agent::{Cards, Down, FellBack, Troubles, Up, Used, WorkerThreads};
 use izar_common::wire::handshake::Open;
 use izar_common::wire::logs::{LogLines, LogRequest, SupportReply, SupportRequest};
 use izar_common::wire::{self, Tagged};
@@ -333,6 +333,7 @@ async fn send_reports(parts: &Parts, level: u16, mut tx: Sender) -> std::io::Res
     let mut held: HashMap<WorkerId, Arc<Sketch>> = HashMap::new();
     let mut last_machine = None;
     let mut sent_cards = None;
+    let mut sent_threads = BTreeMap::new();
     let mut sent_faults = None;
     let mut model_disk = parts.watched.models.measured.subscribe();
     model_disk.mark_changed();
@@ -369,6 +370,11 @@ async fn send_reports(parts: &Parts, level: u16, mut tx: Sender) -> std::io::Res
         if sent_faults.as_ref() != Some(&faults) {
             sent_faults = Some(faults.clone());
             news.push(Up::Faults(Tagged(faults)));
+        }
+        let workers = parts.workers.threads();
+        if workers != sent_threads {
+            sent_threads.clone_from(&workers);
+            news.push(Up::Threads(Tagged(WorkerThreads { workers })));
         }
         if *parts.watched.cards.borrow() != sent_cards {
             sent_cards.clone_from(&parts.watched.cards.borrow());

@@ -44,16 +44,6 @@ pub fn reconcile(wanted: &[WorkerSpec], actual: &BTreeMap<WorkerId, WorkerSpec>)
         .collect()
 }
 
-/// Returns the number of threads for a worker: from its deployment, else from the agent's
-/// configuration, else an equal share of the cores. A running worker keeps its number when others
-/// start or stop.
-pub fn threads(of_deployment: u32, of_agent: u32, cores: u32, workers: usize) -> u32 {
-    match (of_deployment, of_agent) {
-        (0, 0) => (cores / u32::try_from(workers.max(1)).unwrap_or(u32::MAX)).max(1),
-        (0, threads) | (threads, _) => threads,
-    }
-}
-
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
@@ -129,14 +119,5 @@ pub(crate) mod tests {
         check("b c", "a b", "-a +c");
         check("a/2 c", "a/1 b", "-b ~a/2 +c");
         check("a a/2", "", "+a");
-    }
-
-    #[test]
-    fn threads_come_from_the_deployment_then_the_agent_then_the_cores() {
-        assert_eq!(threads(3, 5, 16, 4), 3);
-        assert_eq!(threads(0, 5, 16, 4), 5);
-        assert_eq!(threads(0, 0, 16, 4), 4);
-        assert_eq!(threads(0, 0, 2, 3), 1);
-        assert_eq!(threads(0, 0, 2, 0), 2);
     }
 }

@@ -17,11 +17,11 @@ use izar_common::id::{NumericsId, WorkerId};
 use izar_common::prefix::Sketch;
 use izar_common::tasks;
 use izar_common::vitals::Vital;
-use izar_common::wire::agent::{Assignment, Device, WorkerSpec};
+use izar_common::wire::agent::{Assignment, Device, Threads, WorkerSpec};
 use izar_common::wire::external::Offers;
 use izar_common::wire::faults::{Faults, Loss, Origin, Remedy};
 use izar_external::settings;
-use izar_kernels::cpu::numa;
+use izar_kernels::cpu::{cores, numa};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
@@ -29,7 +29,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::binding::{self, Need};
 use crate::gpu::{Fit, Gpus};
-use crate::reconcile::{Action, reconcile, threads};
+use crate::reconcile::{Action, reconcile};
+use crate::threads::{self, Supply};
 
 pub mod crashes;
 pub mod diagnosis;
@@ -68,11 +69,15 @@ const REMOVED_TAILS: usize = 8;
 pub struct Options {
     /// This program; a worker runs as `exe worker`.
     pub exe: PathBuf,
-    /// Threads per worker; 0 divides the cores among the workers.
+    /// Threads per worker; with 0, the workers share the cores.
     pub threads: u32,
     /// CPUs to bind worker threads to; if empty, threads are only bound to NUMA nodes.
     pub cpus: Vec<u32>,
+    /// Including hyperthreads.
     pub cores: u32,
+    pub gpus: u32,
+    /// Where workers claim cores.
+    pub data_dir: PathBuf,
     /// How long a card may take for one step.
     pub card_timeout: Duration,
     /// Whether cards may replay steps as graphs.
@@ -273,6 +278,17 @@ impl Workers {
             .running
             .iter()
             .map(|(id, slot)| (id.clone(), slot.replica.fall_backs()))
+            .collect()
+    }
+
+    /// The threads of the workers that compute on CPUs.
+    pub fn threads(&self) -> BTreeMap<WorkerId, Threads> {
+        let slots = self.inner.slots();
+        slots
+            .running
+            .iter()
+            .filter(|(_, slot)| threads::matter(&slot.replica.spec))
+            .map(|(id, slot)| (id.clone(), slot.replica.threads))
             .collect()
     }
 
@@ -500,9 +516,9 @@ impl Inner {
                 Action::Stop(id) => slots.retire(&id),
                 Action::Replace(spec) => {
                     slots.retire(&spec.worker);
-                    self.launch(&mut slots, spec, wanted.workers.len());
+                    self.launch(&mut slots, spec, &wanted.workers);
                 }
-                Action::Start(spec) => self.launch(&mut slots, spec, wanted.workers.len()),
+                Action::Start(spec) => self.launch(&mut slots, spec, &wanted.workers),
             }
         }
         drop(slots);
@@ -510,17 +526,21 @@ impl Inner {
     }
 
     /// Starts a worker's task, which first waits for the end of an older worker of the same name.
-    fn launch(self: &Arc<Self>, slots: &mut Slots, spec: WorkerSpec, workers: usize) {
+    fn launch(self: &Arc<Self>, slots: &mut Slots, spec: WorkerSpec, assigned: &[WorkerSpec]) {
         let id = spec.worker.clone();
-        let threads = threads(
-            spec.engine.threads,
-            self.options.threads,
-            self.options.cores,
-            workers,
-        );
+        let cores = match &self.options.cpus[..] {
+            [] => cores::count(),
+            cpus => cores::among(cpus),
+        };
+        let supply = Supply {
+            configured: self.options.threads,
+            cores: cores as u32,
+            gpus: self.options.gpus,
+        };
+        let threads = threads::of(&spec, assigned, supply);
         let cpus = self.cpus(slots, &spec, threads);
         if cpus.is_empty() && !self.options.cpus.is_empty() {
-            log::warn!(worker:% = id, threads; "engine.cpus has too few free CPUs for this worker; its threads are not bound");
+            log::warn!(worker:% = id, threads = threads.count; "engine.cpus has too few free CPUs for this worker; its threads are not bound");
         }
         let fit = self
             .gpus
@@ -561,9 +581,14 @@ impl Inner {
     }
 
     /// The CPUs for a new worker: some of the configured ones, or else those of its NUMA nodes.
-    fn cpus(&self, slots: &Slots, spec: &WorkerSpec, threads: u32) -> Vec<u32> {
-        let need = Need::of(spec, threads);
+    fn cpus(&self, slots: &Slots, spec: &WorkerSpec, threads: Threads) -> Vec<u32> {
+        let need = Need::of(spec, threads.count);
+        if threads.shared {
+            let nodes = numa::free_nodes(self.options.cores);
+            return binding::all_cpus(&nodes, &self.options.cpus, need);
+        }
         let running = slots.running.values().map(|slot| &slot.replica);
+        let running = running.filter(|other| !other.threads.shared);
         if !self.options.cpus.is_empty() {
             let taken: Vec<u32> = running.flat_map(|other| other.cpus.clone()).collect();
             return binding::own_cpus(&numa::nodes(), &self.options.cpus, &taken, need);
@@ -572,7 +597,7 @@ impl Inner {
             return Vec::new();
         }
         let others: Vec<_> = running
-            .map(|other| (Need::of(&other.spec, other.threads), &other.cpus[..]))
+            .map(|other| (Need::of(&other.spec, other.threads.count), &other.cpus[..]))
             .collect();
         binding::shared_cpus(&numa::free_nodes(self.options.cores), &others, need)
     }

@@ -16,6 +16,7 @@ use anyhow::Context;
 use clap::Subcommand;
 use izar_admin_types::{Deployments, ModelView, Models, Sampling};
 use izar_client::admin::{Admin, escape};
+use izar_common::wire::agent::Threads;
 use serde_json::{Value, json};
 
 use crate::names::Kind;
@@ -242,6 +243,15 @@ fn human_models(models: &Models) -> String {
     )
 }
 
+fn human_threads(threads: Option<Threads>) -> String {
+    match threads {
+        None => String::new(),
+        Some(Threads { count: 1, .. }) => ", 1 thread".to_owned(),
+        Some(Threads { count, shared }) if shared => format!(", up to {count} threads"),
+        Some(Threads { count, .. }) => format!(", {count} threads"),
+    }
+}
+
 fn human_deployments(deployments: &Deployments) -> String {
     let mut rows = Vec::new();
     for d in &deployments.deployments {
@@ -291,7 +301,9 @@ fn human_deployments(deployments: &Deployments) -> String {
                 }
             );
             let detail = match w.numerics {
-                Some(numerics) if w.detail.is_empty() => format!("numerics {numerics}"),
+                Some(numerics) if w.detail.is_empty() => {
+                    format!("numerics {numerics}{}", human_threads(w.threads))
+                }
                 _ => w.detail.clone(),
             };
             let revision = if w.revision == d.revision {

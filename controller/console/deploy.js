@@ -49,6 +49,7 @@ export function deploy(state, models, was) {
   const rare = {
     max_batch: amount(t("Requests at once"), was.max_batch, automatic),
     split: amount(t("GPUs or processes per replica"), was.split, automatic),
+    threads: converted(amount(t("Threads"), was.threads || undefined, automatic), Number),
     cache_bytes: converted(cache, (mib) => mib && mib * MIB),
     idle_after_s: converted(
       amount(t("Unload when idle for (s)"), was.options?.idle_after_s, { placeholder: t("never") }),

@@ -70,6 +70,7 @@ const LABELS = new Map(
     sites: "Sites",
     split: "GPUs or processes per replica",
     status: "Status",
+    threads: "Threads",
     time_zone: "Time zone",
     tokens_per_day: "Tokens per day",
     weight: "Weight",

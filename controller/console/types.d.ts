@@ -197,6 +197,7 @@ interface Deployment {
   device: string;
   quant: string;
   split: number;
+  threads?: number;
   max_batch: number;
   max_context: number;
   cache_bytes: number;

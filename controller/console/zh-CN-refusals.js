@@ -199,6 +199,7 @@ export const REFUSALS = {
   "add --engine": "请填写推理引擎",
   "an external engine takes cpu or cuda": "外部引擎只支持 cpu 或 cuda",
   "it applies only to Izar's own engine; use --engine-option": "只适用于内置引擎，请改填引擎参数",
+  "this engine chooses its own threads": "该引擎自行决定线程数",
   "{0} is a running server, which keeps its own settings": "{0} 是独立运行的服务，其设置不能在此修改",
   "{0} must be a number of gigabytes, such as 64": "{0} 应为以 GB 计的数字，如 64",
   "they have {0} bytes; the limit is {1}": "共 {0} 字节，上限为 {1}",

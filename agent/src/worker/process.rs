@@ -3,6 +3,7 @@
 //! The child's end of the pair is its standard input, which it can inherit without unsafe code. If
 //! the agent dies, the kernel closes the agent's end, and the worker exits.
 
+use std::ffi::OsString;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream as StdStream;
@@ -28,7 +29,7 @@ use izar_external::ending::Ending;
 use izar_external::processes::{GRACE, is_stopped, was_signalled};
 use izar_external::settings::Settings;
 use izar_external::worker::{SETUP, Setup};
-use izar_kernels::startup::{GRAPHS_VARIABLE, TIMEOUT_VARIABLE};
+use izar_kernels::startup::TIMEOUT_VARIABLE;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use tempfile::TempDir;
@@ -95,7 +96,7 @@ impl Process {
         name: &WorkerId,
         log_level: Option<&str>,
         card_timeout: Duration,
-        has_graphs: bool,
+        environment: Vec<(&str, OsString)>,
         tail: &Tail,
         external: Option<&Settings>,
     ) -> std::io::Result<Self> {
@@ -113,7 +114,7 @@ impl Process {
         command.env("CUDA_DEVICE_ORDER", "PCI_BUS_ID");
         command.env(REPORTS, "1");
         command.env(TIMEOUT_VARIABLE, card_timeout.as_secs().to_string());
-        command.env(GRAPHS_VARIABLE, if has_graphs { "1" } else { "0" });
+        command.envs(environment);
         if logging::is_under_journald() {
             command.env(logging::JOURNAL_VARIABLE, "1");
         }
@@ -431,7 +432,7 @@ mod tests {
             &WorkerId::new("w.0").unwrap(),
             None,
             LOAD_LIMIT,
-            true,
+            Vec::new(),
             &Tail::default(),
             None,
         )

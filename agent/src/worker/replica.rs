@@ -15,8 +15,9 @@ use izar_common::id::{Hash, NumericsId};
 use izar_common::manifest::Manifest;
 use izar_common::prefix::Sketch;
 use izar_common::seal::DataKey;
-use izar_common::wire::agent::{EngineOptions, WorkerSpec};
+use izar_common::wire::agent::{EngineOptions, Threads, WorkerSpec};
 use izar_external::settings::offers;
+use izar_kernels::startup::GRAPHS_VARIABLE;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -29,6 +30,7 @@ use super::process::{Process, Ready};
 use super::tail::Tail;
 use crate::backoff::Backoff;
 use crate::gpu::Fit;
+use crate::threads;
 
 /// Waits before a restart: short after a single crash, long for a worker that keeps crashing.
 const RESTART_FIRST: Duration = Duration::from_millis(50);
@@ -51,7 +53,7 @@ const FALL_BACKS: usize = 64;
 pub struct Replica {
     pub spec: WorkerSpec,
     /// The number of engine threads, and the CPUs they are bound to, if any.
-    pub threads: u32,
+    pub threads: Threads,
     pub cpus: Vec<u32>,
     /// The key of an encrypted model. It is kept, so that a restart does not depend on the KMS.
     key: OnceLock<DataKey>,
@@ -105,7 +107,7 @@ enum End {
 impl Replica {
     pub fn new(
         spec: WorkerSpec,
-        threads: u32,
+        threads: Threads,
         cpus: Vec<u32>,
         fit: Fit,
         crashes: Arc<Mutex<Crashes>>,
@@ -341,12 +343,15 @@ impl Replica {
             Some(Err(error)) => return failed(error.to_string()),
             Some(Ok(fetched)) => fetched,
         };
+        let mut environment = threads::environment(&self.spec, self.threads, &options.data_dir);
+        let has_graphs = if graphs == Graphs::On { "1" } else { "0" };
+        environment.push((GRAPHS_VARIABLE, has_graphs.into()));
         let spawned = Process::spawn(
             &options.exe,
             &self.spec.worker,
             options.log_level.as_deref(),
             options.card_timeout,
-            graphs == Graphs::On,
+            environment,
             &self.tail,
             external.map(|external| &options.engines[&external.name]),
         );
@@ -456,7 +461,7 @@ impl Replica {
         let worker = &self.spec.worker;
         let begun = Instant::now();
         let engine = EngineOptions {
-            threads: self.threads,
+            threads: self.threads.count,
             ..self.spec.engine.clone()
         };
         if let Some(draft) = draft {

@@ -25,6 +25,8 @@ fn options() -> Options {
         threads: 1,
         cpus: Vec::new(),
         cores: 1,
+        gpus: 0,
+        data_dir: std::env::temp_dir(),
         card_timeout: Duration::from_secs(50),
         card_graphs: true,
         kernel_report: "/dev/null".into(),

@@ -192,7 +192,11 @@ impl Options {
             plaintext: self.plaintext,
             api_port: self.api_port,
             default_port: DEFAULT_PORT,
-            threads_per_agent: (cores / (self.sites * self.agents)).max(1),
+            // Agents do not know of each other, so several must divide the machine.
+            threads_per_agent: match self.sites * self.agents {
+                1 => 0,
+                agents => (cores / agents).max(1),
+            },
             log_level: self.log_level.clone(),
             objects: self.objects.clone(),
             engines: self

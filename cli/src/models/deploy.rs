@@ -57,6 +57,10 @@ pub struct Deploy {
     /// has its own cache; auto takes the fewest GPUs that fit [default: auto with --device cuda, else 1]
     #[arg(long)]
     split: Option<Split>,
+    /// Threads of each replica; 0 means the agent's engine.threads, or else all cores, shared with other
+    /// busy models [default: 0]
+    #[arg(long)]
+    threads: Option<u32>,
     /// What proposes tokens, which speeds up answers and never changes them: ngram (from the prompt),
     /// mtp (the checkpoint's draft layers), a smaller model with the same tokenizer, or none [default:
     /// ngram]
@@ -287,6 +291,7 @@ fn deploy_body(deploy: &Deploy) -> Value {
             json!(has_options.then(|| Value::from_iter(options))),
         ),
         ("nodes", json!(deploy.nodes)),
+        ("threads", json!(deploy.threads)),
     ] {
         if !value.is_null() {
             body[field] = value;

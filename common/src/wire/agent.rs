@@ -49,6 +49,8 @@ pub enum Up {
     /// Sent when it changes.
     ModelDisk(Tagged<ModelDisk>),
     Faults(Tagged<super::faults::Faults>),
+    /// Sent when it changes.
+    Threads(Tagged<WorkerThreads>),
 }
 impl Wire for Up {
     const TYPE: u16 = 16;
@@ -62,7 +64,7 @@ impl Up {
             Self::Report(_) | Self::Sketch { .. } | Self::Machine(_) => level::FIRST,
             Self::FellBack(_) | Self::Cards(_) | Self::Used(_) | Self::Engines(_) => level::SECOND,
             Self::Troubles(_) | Self::ModelDisk(_) => level::THIRD,
-            Self::Faults(_) => level::FOURTH,
+            Self::Faults(_) | Self::Threads(_) => level::FOURTH,
         }
     }
 }
@@ -97,6 +99,20 @@ impl ModelDisk {
         };
         BTreeMap::from_iter(sizes).into_iter().map(missing).sum()
     }
+}
+
+/// The threads of an agent's workers that compute on CPUs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkerThreads {
+    pub workers: BTreeMap<WorkerId, Threads>,
+}
+
+/// The threads that compute for a worker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Threads {
+    pub count: u32,
+    /// It uses fewer while other workers of its agent are busy.
+    pub shared: bool,
 }
 
 /// The fast paths that a worker has replaced with slower kernels.

@@ -3,7 +3,7 @@
 use izar_common::health::WorkerState;
 use izar_common::id::{DeploymentId, Hash, NodeId, NumericsId, WorkerId};
 use izar_common::manifest::Kind;
-use izar_common::wire::agent::{Activations, CacheType, Device, Kernels, Quant};
+use izar_common::wire::agent::{Activations, CacheType, Device, Kernels, Quant, Threads};
 use izar_common::wire::external::External;
 use izar_state::Constraints;
 pub use izar_state::deployments::options::Options;
@@ -104,6 +104,9 @@ pub struct DeploymentView {
     pub cache_bytes: u64,
     /// The number of processes in each worker.
     pub split: u32,
+    /// The threads of each worker; 0 lets its agent decide.
+    #[serde(default)]
+    pub threads: u32,
     /// Its external engine, to which the formats and kernels above do not apply.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine: Option<Box<External>>,
@@ -261,6 +264,9 @@ pub struct ReplicaView {
     pub retiring: bool,
     /// Known once it is ready. Replicas with the same id give the same results to the last bit.
     pub numerics: Option<NumericsId>,
+    /// Present if it computes on CPUs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub threads: Option<Threads>,
     /// Why it is not ready. May be empty.
     pub detail: String,
     /// Its parts on further servers.

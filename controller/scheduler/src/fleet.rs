@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use izar_common::health::{Machine, Report, WorkerReport, WorkerState};
 use izar_common::id::{DeploymentId, Hash, NodeId, WorkerId};
-use izar_common::wire::agent::{Cards, EngineOptions, ModelDisk, Troubles};
+use izar_common::wire::agent::{Cards, EngineOptions, ModelDisk, Threads, Troubles};
 use izar_common::wire::external::Offers;
 use izar_common::wire::faults::{CRASH_MEMORY_MS, Crash, Faults};
 use izar_sizing::Footprint;
@@ -83,6 +83,9 @@ pub struct AgentView {
     pub used_ms: BTreeMap<WorkerId, u64>,
     /// Why workers in its report use slower kernels.
     pub fall_backs: BTreeMap<WorkerId, Vec<String>>,
+    /// The threads of its workers on CPUs.
+    #[serde(skip)]
+    pub threads: BTreeMap<WorkerId, Threads>,
     /// Jobs of this controller that have not ended, by worker. Workers without any have no entry.
     pub in_flight: HashMap<WorkerId, u32>,
     /// Its workers that are far slower than their peers, each with the reason.
@@ -221,6 +224,7 @@ impl Fleet {
         view.used_ms.clear();
         view.others.clear();
         view.fall_backs.clear();
+        view.threads.clear();
         view.broken.clear();
         view.last_crash = 0;
         if !self.suspects.on(agent).is_empty() {

@@ -18,7 +18,7 @@ use izar_common::wire::Tagged;
 use izar_common::wire::agent::{
     Activations, Assignment, CacheType, Card, Cards, Device, Down, EngineOptions, FellBack,
     Kernels, KeyReply, KeyRequest, ModelDisk, Prune, Quant, Recall, Recalled, Resume, Resumed,
-    Submit, Troubles, Up, Used, WorkerSpec,
+    Submit, Threads, Troubles, Up, Used, WorkerSpec, WorkerThreads,
 };
 use izar_common::wire::computed::{self, Computed, ComputedReply, ComputedRequest};
 use izar_common::wire::external::{self, External, Group, Offer, Offers};
@@ -94,6 +94,7 @@ pub fn agent(frames: &mut Frames) {
         Up::Troubles(_) => "troubles",
         Up::ModelDisk(_) => "model-disk",
         Up::Faults(_) => "faults",
+        Up::Threads(_) => "threads",
     };
     let machine = Machine {
         certificate_expires: 1_800_000_000,
@@ -137,6 +138,16 @@ pub fn agent(frames: &mut Frames) {
                 Err("too old".into()),
             ],
             split_problem: Some("no NCCL".into()),
+        })),
+        Up::Threads(Tagged(WorkerThreads {
+            workers: [(
+                name("echo.1"),
+                Threads {
+                    count: 16,
+                    shared: true,
+                },
+            )]
+            .into(),
         })),
         Up::Used(Tagged(Used {
             workers: vec![name("echo.1")],

@@ -34,6 +34,9 @@ use crate::describe;
 /// Most sequences in a batch. With more, a step would take seconds on any processor.
 const MAX_BATCH: u32 = 4096;
 
+/// Most threads of a worker, as in an agent's settings.
+const MAX_THREADS: u32 = 1024;
+
 /// Limits for the size of the key-value cache. A smaller one holds no sequence, and a larger number
 /// was probably meant in another unit.
 const MIN_CACHE: u64 = 1 << 20;
@@ -61,6 +64,8 @@ pub struct Deploy {
     cache_type: Option<CacheType>,
     cache_bytes: Option<u64>,
     split: Option<Split>,
+    /// The threads of each worker; 0 lets its agent decide.
+    threads: Option<u32>,
     /// What proposes tokens: `ngram`, `mtp`, `none`, or the name or revision of a draft model.
     draft: Option<String>,
     /// An engine in the agents' settings, or `izar` for the built-in one.
@@ -434,7 +439,12 @@ fn check_engine(
             0 => 0,
             tokens => in_range("max_context", tokens, 1, context)?,
         },
-        threads: base.threads,
+        threads: in_range(
+            "threads",
+            order.threads.unwrap_or(base.threads),
+            0,
+            MAX_THREADS,
+        )?,
         external: None,
         draft: None,
         split: match order.split {
@@ -580,6 +590,7 @@ mod tests {
                 "split: expected a number or auto",
             ),
             (r#"{"model":"echo","max_batch":5000}"#, "max_batch: 5000"),
+            (r#"{"model":"echo","threads":1025}"#, "threads: 1025"),
             (
                 r#"{"model":"echo","max_context":4096}"#,
                 "max_context: 4096 is not in 1..=2048",

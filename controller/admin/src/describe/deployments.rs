@@ -100,6 +100,7 @@ pub fn deployment(wanted: &Deployment, config: &Config, fleet: &Fleet) -> Deploy
         cache_type: wanted.engine.cache,
         cache_bytes: wanted.engine.cache_budget(),
         split: wanted.engine.split,
+        threads: wanted.engine.threads,
         engine: wanted.engine.external.clone(),
         draft: draft_name(&wanted.engine, config),
         constraints: wanted.constraints.clone(),
@@ -202,6 +203,9 @@ fn part(
         pid: report.and_then(|r| r.pid),
         restarts: report.map_or(0, |r| r.restarts),
         numerics: report.and_then(|r| r.numerics),
+        threads: report
+            .and(view)
+            .and_then(|view| view.threads.get(worker).copied()),
         detail,
     }
 }

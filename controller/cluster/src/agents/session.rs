@@ -157,6 +157,9 @@ async fn read_reports(
             Up::ModelDisk(disk) => inner.roster.update(agent, connection, |view| {
                 view.model_disk = Some(Arc::new(disk.0))
             }),
+            Up::Threads(threads) => inner
+                .roster
+                .update(agent, connection, |view| view.threads = threads.0.workers),
             Up::Used(used) => inner.roster.update(agent, connection, |view| {
                 view.note_use(&used.workers, wall_ms())
             }),

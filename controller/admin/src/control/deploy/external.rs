@@ -147,6 +147,11 @@ pub fn complete(
             engine.max_batch
         }),
         max_context: engine.max_context,
+        threads: if takes_threads(&external) {
+            engine.threads
+        } else {
+            0
+        },
         device,
         split,
         quant: Quant::Native,
@@ -156,7 +161,15 @@ pub fn complete(
     Ok(())
 }
 
+fn takes_threads(external: &External) -> bool {
+    external.kind == Kind::LlamaCpp && !external.attached
+}
+
 fn check_order(order: &Deploy, external: &External) -> Result<(), Error> {
+    refuse(
+        order.threads.is_some_and(|threads| threads > 0) && !takes_threads(external),
+        "threads: this engine chooses its own threads",
+    )?;
     for (field, is_set) in [
         (
             "quant",
