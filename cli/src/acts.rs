@@ -2,9 +2,9 @@
 
 use clap::Args;
 use izar_admin_types::access::Administrator;
-use izar_admin_types::audit::{Acts, Line, Position};
+use izar_admin_types::audit::{Acts, Line, Position, differences};
 use izar_client::admin::escape;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::{Common, period, show};
 
@@ -52,7 +52,7 @@ pub async fn list(Options { limit, actor }: Options, common: &Common) -> anyhow:
     let row = |Line { at_ms, act, .. }: &Line| {
         let change = match &act.refused {
             Some(reason) => format!("refused: {reason}"),
-            None => differences("", &act.before, &act.after).join(", "),
+            None => differences::in_words(&differences::of(act)),
         };
         // A key that was revoked by its secret is not in the path.
         let call = match act.before["id"].as_str() {
@@ -79,21 +79,4 @@ pub async fn list(Options { limit, actor }: Options, common: &Common) -> anyhow:
         period::note_limit(limit);
     }
     Ok(())
-}
-
-/// Describes each field that has changed.
-fn differences(label: &str, before: &Value, after: &Value) -> Vec<String> {
-    match (before, after) {
-        _ if before == after => Vec::new(),
-        (Value::Object(_), Value::Object(fields)) => fields
-            .iter()
-            .flat_map(|(name, value)| differences(&format!("{name} "), &before[name], value))
-            .collect(),
-        (Value::Null, Value::Object(_)) => vec![format!(
-            "{label}created {}",
-            after.get("id").or(after.get("name")).unwrap_or(after)
-        )],
-        (Value::Object(_), Value::Null) => vec![format!("{label}removed")],
-        _ => vec![format!("{label}{before} -> {after}")],
-    }
 }

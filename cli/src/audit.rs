@@ -392,14 +392,15 @@ fn row(entry: &Entry) -> Vec<String> {
         show::or_dash(entry.key.as_ref()),
         show::or_dash(entry.status),
         match entry.address {
-            Some(address) => format!("{}, from {address}", entry.summary),
-            None => entry.summary.clone(),
+            Some(address) => format!("{}, from {address}", entry.description()),
+            None => entry.description(),
         },
     ]
 }
 
 fn csv_row(entry: Entry) -> Vec<String> {
     let time = show::time(entry.at_ms).replace(' ', "T");
+    let description = entry.description();
     vec![
         format!("{time}.{:03}Z", entry.at_ms % 1000),
         entry.site,
@@ -410,7 +411,7 @@ fn csv_row(entry: Entry) -> Vec<String> {
         entry.key.unwrap_or_default(),
         entry.address.map(|ip| ip.to_string()).unwrap_or_default(),
         entry.status.map(|n| n.to_string()).unwrap_or_default(),
-        entry.summary,
+        description,
         entry.record.get().to_owned(),
         entry.user.unwrap_or_default(),
         entry.route.unwrap_or_default(),

@@ -13,6 +13,11 @@ pub fn seconds(text: &str) -> Result<u32, &'static str> {
     count::<SECOND_MS, _>(text)
 }
 
+/// Milliseconds, from a duration that has its unit.
+pub fn milliseconds(text: &str) -> Result<u64, &'static str> {
+    parse_duration(text).ok_or(HINT)
+}
+
 /// A number of units of `UNIT_MS`, given as that number or as a duration.
 pub fn count<const UNIT_MS: u64, T: TryFrom<u64>>(text: &str) -> Result<T, &'static str> {
     let units = match (text.parse(), parse_duration(text)) {

@@ -12,7 +12,8 @@ use izar_common::clock::wall_ms;
 use serde_json::{Value, json};
 
 use crate::filters::describe;
-use crate::{Common, show};
+use crate::history::Selection;
+use crate::{Common, duration, show};
 
 #[derive(Debug, Subcommand)]
 pub enum Agents {
@@ -54,6 +55,11 @@ pub enum Turns {
         /// List only turns that are still open
         #[arg(long)]
         open: bool,
+        #[command(flatten)]
+        selection: Selection,
+        /// Only requests that took at least this long, such as 500ms or 10s
+        #[arg(long, value_name = "DURATION", value_parser = duration::milliseconds)]
+        min_duration: Option<u64>,
     },
 }
 
@@ -319,9 +325,24 @@ fn event_text(what: &EventKind) -> String {
 }
 
 pub async fn turns(command: Turns, common: &Common) -> anyhow::Result<()> {
-    let Turns::List { limit, open } = command;
-    let path = common.listing(&format!("/v1/turns?limit={limit}&open={open}"));
-    let turns: view::Turns = common.admin().get(&path).await?;
+    let Turns::List {
+        limit,
+        open,
+        selection,
+        min_duration,
+    } = command;
+    let mut path = format!(
+        "/v1/turns?limit={limit}&open={open}{}",
+        selection.parameters()
+    );
+    path.extend(min_duration.map(|ms| format!("&min_duration_ms={ms}")));
+    let turns: view::Turns = common.admin().get(&common.listing(&path)).await?;
+    if let Some(ms) = turns.searched_since_ms {
+        let time = view::calendar::format_time(ms + 999);
+        eprintln!("warning: the search ran out of time; for older requests, add --until {time}");
+    } else if turns.turns.is_empty() {
+        selection.warn_of_no_match(common).await;
+    }
     show::print(common.json, &turns, |turns| {
         let rows: Vec<Vec<String>> = turns
             .turns
@@ -339,6 +360,7 @@ pub async fn turns(command: Turns, common: &Common) -> anyhow::Result<()> {
                     t.completion_tokens.to_string(),
                     show::or_dash(t.waited_ms),
                     show::or_dash(t.duration_ms),
+                    t.project.to_string(),
                 ]
             })
             .collect();
@@ -354,6 +376,7 @@ pub async fn turns(command: Turns, common: &Common) -> anyhow::Result<()> {
             "OUT",
             "WAITED",
             "MS",
+            "PROJECT",
         ];
         show::table(&headers, &rows)
     })

@@ -30,6 +30,7 @@ mod erase;
 mod filters;
 mod gpus;
 mod guards;
+mod history;
 mod hub;
 mod keys;
 mod knowledge;
@@ -83,6 +84,8 @@ enum Command {
     Status,
     /// Watch the site live, and cordon or drain agents
     Top,
+    /// Show a week of requests, refusals and latency, with the changes of deployments
+    History(history::Options),
     /// List and silence alerts, and test their receivers
     #[command(subcommand)]
     Alerts(alerts::Command),
@@ -279,6 +282,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             Command::SupportBundle(command) => bundle::run(command, &common).await,
             Command::Status => status::run(&common).await,
             Command::Top => top::run(&common).await,
+            Command::History(options) => history::run(options, &common).await,
             Command::Alerts(command) => alerts::run(command, &common).await,
             Command::Sites(command) => sites::run(command, &common).await,
             Command::Keys(command) => keys::run(command, &common).await,

@@ -25,7 +25,7 @@ pub const GROUPS: [(&str, &str); 8] = [
         "Servers",
         "controllers agents gpus sites drain undrain level clock pki master-key objects",
     ),
-    ("Monitoring", "alerts metrics support-bundle"),
+    ("Monitoring", "alerts history metrics support-bundle"),
     ("Backups", "backup restore recover migrate"),
     ("Shell", "completions man-pages"),
 ];

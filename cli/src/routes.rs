@@ -132,7 +132,7 @@ fn table(routes: &[RouteInfo]) -> String {
                 one.requests.to_string(),
                 one.passed_on.to_string(),
                 one.errors.to_string(),
-                show::or_dash(one.first_token_p95_ms.map(show::duration)),
+                show::or_dash(one.first_token_p95_ms.map(show::latency)),
             ]
         }));
     }

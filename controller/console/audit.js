@@ -3,6 +3,7 @@
 
 import { SLOW_MS, get } from "./api.js";
 import { saveSigned } from "./audit-export.js";
+import { differences } from "./differences.js";
 import { button, form, h } from "./dom.js";
 import { saveCsv } from "./export.js";
 import { amount, converted, filled, grid, moment, text } from "./forms.js";
@@ -138,7 +139,7 @@ async function saveMatches(query) {
   const rows = [];
   for (;;) {
     const { records, before } = await search({ ...query, limit: `${PAGE_LIMIT}` });
-    rows.push(...records.map((record) => [localTime(record.at_ms), ...COLUMNS.map((name) => record[name])]));
+    rows.push(...records.map(csvRow));
     if (rows.length > CSV_LIMIT) {
       throw new Error(
         t("More than {0} records match. Narrow the search, or use izar audit search --csv.", number(CSV_LIMIT)),
@@ -149,6 +150,13 @@ async function saveMatches(query) {
   }
   saveCsv("izar-audit", [["time", ...COLUMNS], ...rows]);
   return rows.length;
+}
+
+/** @param {AuditRecord} record */
+function csvRow(record) {
+  const changed = differences(record.differences).join(", ");
+  const described = { ...record, summary: changed ? `${record.summary}: ${changed}` : record.summary };
+  return [localTime(record.at_ms), ...COLUMNS.map((name) => described[name])];
 }
 
 /**
@@ -175,7 +183,12 @@ function recordTable(records) {
     h(
       "details",
       null,
-      h("summary", null, [...new Set(row.map(summary))].join(" → ")),
+      h(
+        "summary",
+        null,
+        [...new Set(row.map(summary))].join(" → "),
+        differences(row[0].differences).map((one) => h("div", null, h("b", null, one))),
+      ),
       row.some((one) => one.event.startsWith("turn_")) && h("a", { href: `#requests/${row[0].request}` }, t("Explain")),
       row.map((one) => preformatted(JSON.stringify(one.record.what, null, 2))),
     );

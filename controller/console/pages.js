@@ -4,14 +4,15 @@
 import { audit } from "./audit.js";
 import { chat } from "./chat.js";
 import { documents } from "./documents.js";
-import { explain } from "./explain.js";
 import { guards } from "./guards.js";
+import { history } from "./history.js";
 import { keys } from "./keys.js";
 import { models } from "./models.js";
 import { own } from "./own.js";
 import { may } from "./project-key.js";
 import { projects } from "./projects.js";
 import { providers } from "./providers.js";
+import { requests } from "./requests.js";
 import { routes } from "./routes.js";
 import { t } from "./text.js";
 import { usage } from "./usage.js";
@@ -35,16 +36,13 @@ const watching = (view) => (state) => ({ live: () => view(state) });
 /** @type {Entry[]} */
 const CLUSTER = [
   { name: "overview", title: t("Overview"), open: watching(views.overview), unfiltered: true },
+  { name: "history", title: t("History"), open: history, unfiltered: true },
   { name: "models", title: t("Models"), open: models },
   { name: "routes", title: t("Routes"), open: routes },
   { name: "agents", title: t("Agents"), open: watching(views.agents) },
   { name: "gpus", title: t("GPUs"), open: watching(views.gpus) },
   { name: "alerts", title: t("Alerts"), open: watching(views.alerts) },
-  {
-    name: "requests",
-    title: t("Requests"),
-    open: (state, id) => ({ fixed: explain(id), live: () => views.requests(state) }),
-  },
+  { name: "requests", title: t("Requests"), open: requests },
 ];
 
 /** @type {Entry[]} */

@@ -23,6 +23,7 @@ const calendar = new Intl.DateTimeFormat(language, { dateStyle: "medium", timeSt
 
 export const number = (value) => (value == null ? "–" : precise.format(value >= 100 ? Math.round(value) : value));
 export const withUnit = (value, unit) => (value == null ? "–" : `${number(value)} ${unit}`);
+export const latency = (ms) => (ms >= 1000 ? `${(ms / 1000).toFixed(1)} s` : withUnit(ms, "ms"));
 /** A canary's small share must not look like none. */
 export const percent = (part, total) => (total > 0 ? `${Number(((100 * part) / total).toPrecision(4))} %` : "–");
 export const gibibytes = (bytes) => withUnit(bytes == null ? null : bytes / 2 ** 30, "GiB");

@@ -75,6 +75,8 @@ interface Site {
   partner: { site: string } | null;
   counts: { gpus: [number, number] };
   deployments: { rows: { name: string }[] };
+  now_ms: number;
+  requests: { rows: Turn[]; total: number };
 }
 
 interface Policy {
@@ -313,7 +315,66 @@ interface AuditRecord {
   sent_to: string | null;
   guard: string | null;
   summary: string;
+  differences?: Difference[];
   record: { what: unknown };
+}
+
+interface Difference {
+  field: string;
+  before: string | null;
+  after: string | null;
+}
+
+/** The parameters of a question about past requests. Times are Unix milliseconds. */
+type Selected = Record<string, string | number | null>;
+
+interface Turn {
+  arrived_ms: number;
+  deployment: string;
+  project: string;
+  key: string;
+}
+
+interface Turns {
+  turns: Turn[];
+  searched_since_ms?: number;
+}
+
+interface Figures {
+  requests: number;
+  failed: number;
+  refused: number;
+  refusals: Record<string, number>;
+  wait_p95_ms: number | null;
+  first_token_p50_ms: number | null;
+  first_token_p95_ms: number | null;
+  tokens: number;
+  answer_tokens_per_s_p50: number | null;
+}
+
+interface Share extends Figures {
+  name: string | null;
+}
+
+interface ServingChange {
+  at_ms: number;
+  kind: "deployment" | "route";
+  name: string;
+  actor: string | null;
+  differences: Difference[];
+}
+
+interface TrafficReport {
+  since_ms: number;
+  until_ms: number;
+  step_ms: number;
+  total: Figures;
+  steps: (Figures & { at_ms: number })[];
+  models: { rows: Share[]; total: number };
+  projects: { rows: Share[]; total: number };
+  changes: ServingChange[];
+  is_complete: boolean;
+  is_folded: boolean;
 }
 
 /** An event of a streamed chat. */

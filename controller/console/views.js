@@ -4,7 +4,7 @@ import { change } from "./api.js";
 import { button, confirm, field, h, told } from "./dom.js";
 import { reworded } from "./messages.js";
 import { plot } from "./plot.js";
-import { date, duration, gibibytes, number, pick, t, time, withUnit } from "./text.js";
+import { date, duration, gibibytes, latency, number, pick, t, time, withUnit } from "./text.js";
 
 /** How long running answers may take to finish in a drain, as in `izar agents drain`. */
 const DRAIN_MS = 30_000;
@@ -57,7 +57,7 @@ export function overview(state) {
     h("a", { class: `card tile ${isFine ? "" : "bad"}`, href: `#${page}` }, h("span", null, label), h("b", null, value));
   const count = (label, page, [fine, all]) => tile(label, page, `${number(fine)} / ${number(all)}`, fine >= all);
   const plots = [
-    { title: t("Requests per second"), series: [[t("all"), "requests"], [t("errors"), "errors"]] },
+    { title: t("Requests per second"), series: [[t("all"), "requests"], [t("errors"), "errors"], [t("refusals"), "refusals"]] },
     { title: t("Time to first token (ms)"), series: [["p50", "p50_ms"], ["p95", "p95_ms"]] },
     { title: t("Tokens per second"), series: [[t("generated"), "tokens"]] },
     { title: t("Requests in progress"), series: [[t("running"), "running"], [t("queued"), "queued"]] },
@@ -108,7 +108,7 @@ export function models({ site }, deploymentActions, workerActions) {
       [t("Architecture"), (row) => row.architecture],
       [t("Replicas ready"), (row) => meter(row.ready, row.wanted, `${row.ready} / ${row.wanted}`)],
       [t("Queued"), (row) => number(row.queued), "number"],
-      [t("First token, p95"), (row) => withUnit(row.p95_ms, "ms"), "number"],
+      [t("First token, p95"), (row) => latency(row.p95_ms), "number"],
       [t("Detail"), (row) => cause(row.detail), "wrap"],
       deploymentActions && [t("Actions"), deploymentActions, "actions"],
     ], t("No deployments. Deploy a model of the library.")),
@@ -225,15 +225,17 @@ export function usage({ site }) {
   ]);
 }
 
-export function requests({ site }) {
-  return table(t("Recent requests"), site.requests, [
+/** @returns {Column<Turn>[]} */
+export function requestColumns(when = time) {
+  return [
     [t("Request"), (row) => h("a", { href: `#requests/${row.turn}` }, h("code", null, row.turn))],
-    [t("Arrived"), (row) => time(row.arrived_ms)],
+    [t("Arrived"), (row) => when(row.arrived_ms)],
     [t("State"), (row) => badge(row.outcome)],
     [t("Deployment"), (row) => row.deployment],
     [t("Project"), (row) => row.project],
     [t("Tokens in"), (row) => number(row.prompt_tokens), "number"],
     [t("Tokens out"), (row) => number(row.completion_tokens), "number"],
+    [t("Waited"), (row) => withUnit(row.waited_ms, "ms"), "number"],
     [t("Duration"), (row) => withUnit(row.duration_ms, "ms"), "number"],
-  ]);
+  ];
 }

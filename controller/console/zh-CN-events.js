@@ -19,6 +19,7 @@ export const EVENTS = {
   turn_resumed: "客户端在控制器 {node} 上断线续传",
   turn_unacknowledged: "回答返回时，对端站点尚未确认该请求的记录",
   called: ["调用 {request}（{code}）", "调用 {request}"],
+  refusals_counted: "被拒绝请求的次数汇总",
   calls_omitted: "调用过多，有 {count} 次未能逐条记录",
   text: ["{?is_answer}已加密保存回答全文", "已加密保存请求全文"],
   text_key_destroyed: "销毁了项目 {project} 的一个审计全文密钥，用它加密的全文不再可读",

@@ -319,7 +319,11 @@ fn each_library_has_one_home() {
         ),
         (
             "hdrhistogram",
-            &["cli/src/bench", "cli/client/src/generator"],
+            &[
+                "controller/history/src/distribution",
+                "cli/src/bench",
+                "cli/client/src/generator",
+            ],
         ),
         (
             "burn",

@@ -298,7 +298,7 @@ async fn converge(admin: &Admin) {
 }
 
 async fn recorded(admin: &Admin, is_wanted: fn(&str) -> bool) -> anyhow::Result<BTreeSet<String>> {
-    let Turns { turns } = admin.get(&format!("/v1/turns?limit={REMEMBERED}")).await?;
+    let Turns { turns, .. } = admin.get(&format!("/v1/turns?limit={REMEMBERED}")).await?;
     Ok(turns
         .iter()
         .filter(|turn| is_wanted(&turn.outcome))

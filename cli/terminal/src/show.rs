@@ -87,6 +87,14 @@ pub fn duration(ms: u64) -> String {
     }
 }
 
+/// Like [`duration`], for times that are compared: `2.6 s`.
+pub fn latency(ms: u64) -> String {
+    match ms {
+        1_000..60_000 => format!("{:.1} s", ms as f64 / 1000.0),
+        _ => duration(ms),
+    }
+}
+
 /// Unix milliseconds as UTC, `2026-11-24 12:00:00`.
 pub fn time(ms: u64) -> String {
     let (days, second) = (ms / 86_400_000, ms / 1000 % 86_400);
@@ -181,6 +189,7 @@ mod tests {
         assert_eq!(bytes(999), "999 B");
         assert_eq!(bytes(98_362_432), "98.4 MB");
         assert_eq!(duration(850), "850 ms");
+        assert_eq!([850, 2_649].map(latency), ["850 ms", "2.6 s"]);
         assert_eq!(duration(192_000), "3 min 12 s");
         assert_eq!(duration(90_000_000), "1 d 1 h");
         assert_eq!(time(0), "1970-01-01 00:00:00");

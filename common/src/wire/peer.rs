@@ -226,8 +226,8 @@ impl Wire for About {
 pub struct ReadingAnswer(pub String);
 impl Wire for ReadingAnswer {
     const TYPE: u16 = 57;
-    /// 1,024 deployments of at most 700 bytes each, and the errors of receivers.
-    const LIMIT: usize = 1 << 20;
+    /// 1,024 deployments and as many targets of routes, of at most 12 KiB each, and the errors of receivers.
+    const LIMIT: usize = 32 << 20;
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The audit trail's records, searches and proofs, administrators' acts, and legal holds.
 
 pub mod cef;
+pub mod differences;
 pub mod proof;
 
 use std::net::IpAddr;
@@ -77,6 +78,9 @@ pub struct Entry {
     /// The guard service of its project.
     pub guard: Option<String>,
     pub summary: String,
+    /// What an administrator's act has changed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub differences: Vec<differences::Difference>,
     /// Exactly as it is stored and signed.
     pub record: Box<RawValue>,
 }
@@ -89,6 +93,16 @@ pub struct Texts {
     pub request: String,
     /// The choices as JSON. A turn that was resumed or moved to the other site can have several.
     pub answers: Vec<String>,
+}
+
+impl Entry {
+    /// The summary, with what has changed.
+    pub fn description(&self) -> String {
+        match differences::in_words(&self.differences).as_str() {
+            "" => self.summary.clone(),
+            changed => format!("{}: {changed}", self.summary),
+        }
+    }
 }
 
 impl Page {

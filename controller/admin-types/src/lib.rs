@@ -19,6 +19,7 @@ mod deployments;
 pub mod filters;
 pub mod gpus;
 pub mod guards;
+pub mod history;
 pub mod knowledge;
 pub mod logs;
 pub mod master_key;

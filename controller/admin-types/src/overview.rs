@@ -60,6 +60,9 @@ pub struct Point {
     pub requests: f32,
     pub errors: f32,
     pub tokens: f32,
+    /// Answers with a 4xx status per second.
+    #[serde(default)]
+    pub refusals: f32,
     /// Time to the first token, in milliseconds.
     pub p50_ms: Option<f32>,
     pub p95_ms: Option<f32>,

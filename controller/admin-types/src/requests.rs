@@ -120,11 +120,14 @@ pub struct TurnView {
     pub answer_hits: Vec<Hit>,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.requests.Turns")]
 pub struct Turns {
     /// Newest first
     pub turns: Vec<TurnView>,
+    /// Set if a search ran out of time: turns before this moment may be missing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub searched_since_ms: Option<u64>,
 }
 
 impl TurnView {

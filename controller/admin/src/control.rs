@@ -56,6 +56,7 @@ pub mod sites;
 mod sizing;
 pub mod storage;
 mod tenants;
+mod traffic;
 mod usage;
 mod users;
 mod visits;

@@ -5,6 +5,7 @@
 
 pub mod comparison;
 pub mod history;
+pub mod latencies;
 pub mod quotas;
 
 use std::collections::BTreeMap;
@@ -232,7 +233,9 @@ async fn ask(raft: &Raft, node: NodeId) -> (NodeId, Option<Reading>) {
         let (mut tx, mut rx) = connection.open_bi(Open::Reading).await.ok()?;
         quic::finish(&mut tx);
         let ReadingAnswer(json) = rx.expect().await.ok()?;
-        serde_json::from_str::<Reading>(&json).ok()
+        let mut reading: Reading = serde_json::from_str(&json).ok()?;
+        reading.traffic.estimate_missing();
+        Some(reading)
     };
     let reading = tokio::time::timeout(PEER_LIMIT, asking).await;
     (node, reading.ok().flatten())

@@ -8,19 +8,22 @@ mod calls;
 pub mod estimates;
 pub mod export;
 pub mod fetch;
+mod history;
 pub mod index;
 pub mod proof;
+mod refusals;
 pub mod search;
 pub mod signers;
 pub mod syslog;
 #[cfg(test)]
 mod tests;
 pub mod texts;
+pub mod turns;
 pub mod users;
 pub mod verify;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use izar_common::disk;
@@ -30,6 +33,8 @@ use izar_common::seal::audit::AuditKey;
 use izar_common::tasks::spawn_blocking;
 use izar_config::audit::Settings;
 use izar_consensus::raft::{Raft, Unavailable};
+use izar_history::History;
+use izar_state::audit::refusals::Refusal;
 use izar_state::audit::{Call, Checkpoint, Order};
 use izar_state::command::Command;
 use izar_state::turns::facts::RequestFacts;
@@ -59,6 +64,9 @@ struct Inner {
     keyring: Keyring,
     data_dir: PathBuf,
     calls: calls::Queue,
+    refusals: refusals::Counter,
+    /// `None` until it is first needed.
+    history: Mutex<Option<History>>,
     is_full: watch::Sender<bool>,
 }
 
@@ -71,6 +79,8 @@ impl Audit {
             keyring,
             data_dir: data_dir.to_owned(),
             calls: calls::Queue::default(),
+            refusals: refusals::Counter::default(),
+            history: Mutex::default(),
             is_full: watch::Sender::new(false),
         }))
     }
@@ -86,6 +96,11 @@ impl Audit {
     /// Records a call soon, without waiting for that.
     pub fn note(&self, tenant: Option<TenantId>, call: Call, facts: RequestFacts) {
         self.0.calls.push(tenant, call, facts);
+    }
+
+    /// Counts a refusal for the history of traffic.
+    pub fn count_refusal(&self, refusal: Refusal) {
+        self.0.refusals.add(refusal);
     }
 
     /// Whether the disk has reached its reserve.
@@ -108,7 +123,17 @@ impl Audit {
         let record_calls = async {
             loop {
                 tokio::time::sleep(calls::EVERY).await;
-                self.record_calls().await;
+                if self.may_record() {
+                    self.0.calls.record(&self.0.raft).await;
+                }
+            }
+        };
+        let record_refusals = async {
+            loop {
+                tokio::time::sleep(refusals::EVERY).await;
+                if self.may_record() {
+                    self.0.refusals.record(&self.0.raft).await;
+                }
             }
         };
         tokio::join!(
@@ -116,16 +141,22 @@ impl Audit {
             self.keep_indexed(),
             self.watch_disk(settings.reserve_mib, &problems),
             record_calls,
+            record_refusals,
             forward,
         );
     }
 
-    /// Records the calls that are waiting, if that is possible now.
+    /// Records the calls and the counts of refusals that are waiting, if that is possible now.
     pub async fn record_calls(&self) {
-        let has_leader = self.0.raft.leadership().borrow().leader.is_some();
-        if has_leader && !self.is_full() {
+        if self.may_record() {
             self.0.calls.record(&self.0.raft).await;
+            self.0.refusals.record(&self.0.raft).await;
         }
+    }
+
+    fn may_record(&self) -> bool {
+        let has_leader = self.0.raft.leadership().borrow().leader.is_some();
+        has_leader && !self.is_full()
     }
 
     /// Returns once every record that was committed before the call is signed.

@@ -7,7 +7,7 @@
 mod family;
 mod number;
 
-use std::sync::Mutex;
+use std::sync::{LazyLock, Mutex};
 
 use prometheus_client::encoding::prometheus_text::encode;
 use prometheus_client::registry::{Metric, Registry};
@@ -19,6 +19,19 @@ pub use number::{Counter, Gauge, Held, Histogram, Kind, Samples};
 pub const LONG: &[f64] = &[
     0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0,
 ];
+/// [`LONG`] with bounds that are at most 10 % apart from 10 ms to 93 s. Prometheus interpolates within a bucket,
+/// so that is the error of its quantiles.
+static FINE: LazyLock<Vec<f64>> = LazyLock::new(|| {
+    const DECADE: [u16; 27] = [
+        100, 110, 120, 130, 140, 150, 165, 180, 195, 210, 230, 250, 275, 300, 330, 360, 390, 420,
+        460, 500, 550, 600, 660, 720, 790, 860, 930,
+    ];
+    let decades = [1e4, 1e3, 1e2, 1e1].map(|divisor| DECADE.map(|step| f64::from(step) / divisor));
+    let mut bounds = [LONG, decades.as_flattened()].concat();
+    bounds.sort_by(f64::total_cmp);
+    bounds.dedup();
+    bounds
+});
 /// Upper bounds in seconds of the time for a token or a commit.
 const SHORT: &[f64] = &[
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0,
@@ -83,7 +96,7 @@ impl Default for Metrics {
                 "izar_time_to_first_token_seconds",
                 "From the head of a request to its first token",
                 &["deployment"],
-                long,
+                || Histogram::with_quantiles(&FINE),
             ),
             between_tokens_seconds: Family::register(
                 page,
@@ -135,7 +148,7 @@ impl Default for Metrics {
                 "izar_route_first_token_seconds",
                 "From the head of a request for a route to its first token",
                 &["name", "model"],
-                long,
+                || Histogram::with_quantiles(LONG),
             ),
             refused: Family::register(
                 page,

@@ -44,7 +44,7 @@ pub use begin::{Import, Segments, audit_segment, begin, digest_of};
 pub use cut::{Cut, Reader};
 pub use izar_state::Write;
 pub use snapshot::{NamedText, Snapshot};
-pub use trail::{SEGMENT_LIMIT, Sealed, Segment};
+pub use trail::{SEGMENT_LIMIT, Sealed, Segment, seal};
 
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 /// Sealed audit segments by their numbers.

@@ -89,6 +89,18 @@ impl Segment {
         read.with_context(|| format!("read {}", path.display()))?;
         Ok(frames)
     }
+    /// Returns a reader of what `read` returns, from `offset` on. Blocks on the disk.
+    pub fn reader(&self, offset: u64) -> std::io::Result<Box<dyn Read>> {
+        let (Self::Sealed { path, .. } | Self::Open { path, .. }) = self;
+        let mut file = File::open(path)?;
+        if let Self::Open { bytes, .. } = self {
+            file.seek(SeekFrom::Start(offset))?;
+            return Ok(Box::new(file.take(bytes.saturating_sub(offset))));
+        }
+        let mut frames = FrameDecoder::new(file).take(SEGMENT_LIMIT);
+        std::io::copy(&mut frames.by_ref().take(offset), &mut std::io::sink())?;
+        Ok(Box::new(frames))
+    }
     /// Returns a part of what `read` returns, without decompressing the rest. Blocks on the disk.
     pub fn read_range(&self, range: Range<usize>) -> anyhow::Result<Vec<u8>> {
         let (Self::Sealed { path, .. } | Self::Open { path, .. }) = self;

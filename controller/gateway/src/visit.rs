@@ -1,11 +1,11 @@
-//! Notes calls that open no turn for the audit trail.
+//! Notes calls that open no turn for the audit trail, and counts refusals for the history of traffic.
 
 use std::cell::Cell;
 use std::pin::Pin;
 
 use axum::body::Body;
 use axum::http::{Method, Response, Uri};
-use izar_common::id::{KeyId, ProjectId, SERVED_LIMIT, TenantId};
+use izar_common::id::{DeploymentId, KeyId, ProjectId, SERVED_LIMIT, TenantId};
 use izar_common::key_text::redact;
 use izar_inference::aside::at_length;
 use izar_inference::end_user::EndUser;
@@ -13,10 +13,13 @@ use izar_inference::error::Error;
 use izar_inference::request_context::RequestContext;
 use izar_state::Key;
 use izar_state::audit::Call;
+use izar_state::audit::refusals::Refusal;
 use izar_state::turns::facts::{RequestFacts, provider_of};
 
 use crate::Gateway;
 use crate::front::{REQUEST_ID, client_address};
+
+const MINUTE_MS: u64 = 60_000;
 
 tokio::task_local! {
     static NAMED: Cell<Named>;
@@ -27,6 +30,8 @@ tokio::task_local! {
 struct Named {
     user: Option<EndUser>,
     model: Option<String>,
+    /// The first model of its route that refused it.
+    target: Option<DeploymentId>,
 }
 
 /// A call while it is being answered.
@@ -44,10 +49,25 @@ pub struct Visit {
 pub(crate) fn note_body(user: Option<EndUser>, model: &str) {
     let model = (model.len() <= SERVED_LIMIT).then(|| model.to_owned());
     // The lines of a batch are no calls.
-    let _ = NAMED.try_with(|named| named.set(Named { user, model }));
+    let _ = NAMED.try_with(|named| {
+        named.set(Named {
+            user,
+            model,
+            target: None,
+        })
+    });
 }
 
-/// The same for a body that its dialect has refused, as far as it is JSON with the usual fields.
+/// Tells the call that a model of its route has refused it.
+pub(crate) fn note_target(model: DeploymentId) {
+    let _ = NAMED.try_with(|cell| {
+        let mut named = cell.take();
+        named.target.get_or_insert(model);
+        cell.set(named);
+    });
+}
+
+/// Like [`note_body`], for a body that its dialect has refused, as far as it is JSON with the usual fields.
 pub(crate) fn note_invalid_body(body: &[u8]) {
     #[derive(Default, serde::Deserialize)]
     #[serde(default)]
@@ -115,12 +135,25 @@ impl Visit {
     /// so far, the response says so.
     pub fn end(self, gateway: &Gateway, response: &mut Response<Body>) {
         let RequestContext { turn, label, .. } = self.ctx;
-        if gateway.turns.is_provisional(turn) {
+        let is_provisional = gateway.turns.is_provisional(turn);
+        let has_turn = is_provisional || gateway.turns.is_recorded(turn);
+        // A turn that ends in a server error has failed, which its own record says.
+        if let Some(code) = self.code
+            && !(has_turn && response.status().is_server_error())
+        {
+            gateway.audit.count_refusal(Refusal {
+                minute_ms: turn.ms() - turn.ms() % MINUTE_MS,
+                project: self.caller.as_ref().map(|(project, _)| project.clone()),
+                model: self.model(gateway),
+                code: code.to_owned(),
+                has_turn,
+            });
+        }
+        if is_provisional {
             let deferred = "deferred".try_into().expect("it is plain ASCII");
             response.headers_mut().insert("x-izar-audit", deferred);
-            return;
         }
-        if gateway.turns.is_recorded(turn) {
+        if has_turn {
             return;
         }
         // A path that was not understood can hold anything, and that of a stream lets others read it.
@@ -148,6 +181,16 @@ impl Visit {
             },
             facts.unwrap_or_default(),
         );
+    }
+
+    /// The model that the call was meant for, if the configuration has it; a route, if none of its models was tried.
+    fn model(&self, gateway: &Gateway) -> Option<DeploymentId> {
+        let name: DeploymentId = self.named.model.as_ref()?.parse().ok()?;
+        let config = gateway.keys.config();
+        match config.any_deployment(&name).is_some() || config.routes.contains_key(&name) {
+            true => self.named.target.clone().or(Some(name)),
+            false => config.aliases.get(&name).cloned(),
+        }
     }
 
     /// Only names that the configuration has are recorded, because a body can hold anything.

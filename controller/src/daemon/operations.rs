@@ -6,6 +6,7 @@ use izar_admin::alerts::{self, Alerts};
 use izar_admin::control::{self, Control};
 use izar_admin::monitor::{self, Monitor};
 use izar_admin_types::alerts::Alarm;
+use izar_cluster::audit::Audit;
 use izar_cluster::rotation::Rotation;
 use izar_common::tls::Certificates;
 use izar_common::wire::handshake::Open;
@@ -180,6 +181,11 @@ impl<'a> Operations<'a> {
         cluster.objects.clone().measure(metrics);
         measured::clock(metrics, node.clock_ahead_ms.clone());
 
+        background.restarting(
+            "traffic-history",
+            cluster.audit.clone(),
+            Audit::follow_history,
+        );
         background.restarting("monitor", self.monitor, Monitor::run);
         background.restarting("alerts", alerts, Alerts::run);
         background.restarting("certificates", certificates.clone(), |dates| async move {

@@ -5,6 +5,7 @@
 //! texts. Every subject writes records, so their frames are in `base`, and exported here for readers.
 
 pub mod acts;
+pub mod refusals;
 
 use std::net::IpAddr;
 
@@ -69,6 +70,7 @@ pub enum Order {
         omitted: u64,
     },
     NoteEstimate(Tagged<Estimate>),
+    Refusals(Tagged<refusals::Refusals>),
 }
 
 /// A call of the API that opened no turn: it was refused, or needed no model.
@@ -136,7 +138,9 @@ impl Order {
             | Self::Release(..)
             | Self::Forwarded(..)
             | Self::NoteModelKey { .. } => level::FIRST,
-            Self::DescribedCalls { .. } | Self::NoteEstimate(_) => level::FOURTH,
+            Self::DescribedCalls { .. } | Self::NoteEstimate(_) | Self::Refusals(..) => {
+                level::FOURTH
+            }
         }
     }
 
@@ -147,6 +151,7 @@ impl Order {
             Self::Calls { calls, .. } => calls.len() * CALL_BYTES,
             Self::DescribedCalls { calls, .. } => calls.len() * (CALL_BYTES + FACTS_BYTES),
             Self::NoteEstimate(_) => CALL_BYTES,
+            Self::Refusals(counted) => counted.0.counts.len() * refusals::COUNT_BYTES,
             Self::Text(text) => text.sealed.len(),
             Self::AddTextKey(key) => key.sealed.len(),
             Self::Hold(hold) => hold.reason.len(),
@@ -171,6 +176,7 @@ impl Config {
             | Order::Calls { .. }
             | Order::DescribedCalls { .. }
             | Order::NoteEstimate(_)
+            | Order::Refusals(..)
             | Order::Text(..)
             | Order::AddTextKey(..)
             | Order::Forwarded(..)
@@ -204,6 +210,7 @@ impl State {
             }
             Order::DescribedCalls { calls, omitted } => self.record_calls(step, calls, omitted),
             Order::NoteEstimate(estimate) => self.audit(step, Event::UsageEstimated(estimate.0)),
+            Order::Refusals(Tagged(counted)) => self.audit(step, Event::RefusalsCounted(counted)),
             Order::Text(text) if self.is_erased(&text) => {}
             Order::Text(text) => self.audit(step, Event::Text(text)),
             Order::AddTextKey(key) => {

@@ -8,6 +8,7 @@ use izar_common::wire::Tagged;
 
 use crate::State;
 use crate::access::keys::{Credential, Key, KeyStatus};
+use crate::audit::{self, refusals};
 use crate::base::journal::{Applied, Write};
 use crate::base::trail;
 use crate::command::{Batch, Command};
@@ -57,6 +58,22 @@ pub fn open(turn: u128, key: &str, incarnation: u64) -> Command {
         terms: Default::default(),
         details: Default::default(),
     })
+}
+
+/// Counts 10,000 refusals.
+pub fn refusals(id: u64, minute_ms: u64) -> Command {
+    let of = refusals::Refusal {
+        minute_ms,
+        project: Some(name("default")),
+        model: Some(name("m")),
+        code: "rate_limit_exceeded".into(),
+        has_turn: false,
+    };
+    let counts = vec![refusals::Count { of, count: 10_000 }];
+    Command::Audit(audit::Order::Refusals(Tagged(refusals::Refusals {
+        id,
+        counts,
+    })))
 }
 
 pub fn close(turn: u128) -> Command {

@@ -501,6 +501,7 @@ pub enum Event {
         reason: String,
     },
     UsageEstimated(turns::usage::Estimate),
+    RefusalsCounted(audit::refusals::Refusals),
 }
 
 impl audit::Event {
@@ -560,6 +561,7 @@ impl audit::Event {
                 izar_common::wire::level::THIRD
             }
             Self::UsageEstimated(_) => izar_common::wire::level::FOURTH,
+            Self::RefusalsCounted(..) => izar_common::wire::level::FOURTH,
             Self::ItemStored { kind, .. } => kind.level(),
             Self::Conflict { subject, .. } => subject.level(),
         }

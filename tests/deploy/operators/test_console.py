@@ -8,7 +8,7 @@ import unittest
 from browser import Browser, expect
 from cluster import ROOT, until
 
-PAGES = ("overview", "models", "agents", "gpus", "alerts", "usage", "requests", "audit", "documents", "chat", "projects", "keys", "words", "own")
+PAGES = ("overview", "history", "models", "agents", "gpus", "alerts", "usage", "requests", "audit", "documents", "chat", "projects", "keys", "words", "own")
 PAGES += ("routes", "guards", "providers", "users")
 
 

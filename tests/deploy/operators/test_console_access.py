@@ -7,7 +7,7 @@ import tarfile
 from browser import Single, expect
 from cluster import until
 
-COMMON = "overview models routes agents gpus alerts requests".split()
+COMMON = "overview history models routes agents gpus alerts requests".split()
 COMMON += "projects keys usage guards providers own chat documents".split()
 # A role's further pages, its buttons by page, and the calls behind them.
 PAGES = {"system": [], "security": ["words", "users"], "audit": ["audit", "users"]}

@@ -134,6 +134,7 @@ commands! {
     Audit(audit / Calls) => Drawn(Draw::record_call),
     Audit(audit / NoteEstimate) => Drawn(Draw::note_estimate),
     Audit(audit / DescribedCalls) => Drawn(Draw::record_call),
+    Audit(audit / Refusals) => Drawn(Draw::count_refusals),
     Audit(audit / Text) => Drawn(Draw::record_text),
     Audit(audit / AddTextKey) => Drawn(Draw::add_text_key),
     Audit(audit / Hold) => Drawn(Draw::hold_trail),

@@ -10,7 +10,7 @@ use super::{check, in_home, names, sources};
 
 /// A crate may use those before it in its own list, and those of `COMMON`.
 const COMMON: &str = "common http spread vision formats sizing text";
-const CONTROLLER: &str = "config filter tables state admin-types disk scheduler consensus backup migration hub s3 cluster node documents search hosted inference services gateway admin api controller";
+const CONTROLLER: &str = "config filter tables state admin-types disk history scheduler consensus backup migration hub s3 cluster node documents search hosted inference services gateway admin api controller";
 const AGENT: &str = "cpu kernels models engine external agent";
 
 /// The modules of `cli/src` that work on files or without a cluster, with the controller's own code.

@@ -128,6 +128,7 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::Audit(audit::Order::Calls { .. }) => "calls",
         Command::Audit(audit::Order::NoteEstimate(_)) => "note-estimate",
         Command::Audit(audit::Order::DescribedCalls { .. }) => "described-calls",
+        Command::Audit(audit::Order::Refusals(_)) => "refusals",
         Command::Audit(audit::Order::Text(_)) => "audit-text",
         Command::Audit(audit::Order::AddTextKey(_)) => "add-text-key",
         Command::Audit(audit::Order::Hold(_)) => "hold",
@@ -152,6 +153,7 @@ pub(super) fn commands(frames: &mut Frames) {
         .chain(super::routes::commands())
         .chain([super::routes::refusal()])
         .chain(super::routes::of_level_4())
+        .chain([izar_state::fixture::refusals(7, 60_000)])
         .chain(super::objects::commands())
         .chain(super::ageing::commands())
         .chain(item_commands())

@@ -36,7 +36,7 @@ pub fn line(entry: &Entry) -> String {
             Some(address) if address.is_ipv6() => ("c6a2", Some(address.to_string())),
             address => ("src", address.map(|address| address.to_string())),
         },
-        ("msg", Some(entry.summary.clone())),
+        ("msg", Some(entry.description())),
     ];
     for (name, value) in fields {
         if let Some(value) = value {

@@ -371,7 +371,7 @@ pub(super) fn parse<T: FromStr<Err: std::fmt::Display>>(
 }
 
 /// Reads a time; a duration counts back from now.
-fn time(field: &str, text: Option<String>) -> Result<Option<u64>, Error> {
+pub(super) fn time(field: &str, text: Option<String>) -> Result<Option<u64>, Error> {
     let read = |text: String| {
         let time = calendar::parse_moment(&text, |ms| Some(wall_ms().saturating_sub(ms)));
         time.ok_or_else(|| {

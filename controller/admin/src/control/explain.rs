@@ -19,7 +19,7 @@ use izar_common::wire::peer::{ExplainAnswer, ExplainRequest};
 use izar_inference::turns::Turns;
 
 use super::error::Error;
-use super::{Control, Shared};
+use super::{Control, Shared, traffic};
 
 /// Longest wait for another controller, because an operator is waiting, too.
 const PEER_LIMIT: Duration = Duration::from_secs(2);
@@ -77,13 +77,16 @@ pub async fn explain(
         })
     }));
     stories.sort_by_key(|story| story.trace.started_ms);
-    let record = parts.raft.state().read(|state| {
+    let mut record = parts.raft.state().read(|state| {
         let site = match state.is_own_turn(&turn) {
             true => state.site(),
             false => &state.partner()?.site,
         };
         Some(TurnView::at(site, state.turn(&turn)?))
     });
+    if record.is_none() && stories.is_empty() {
+        record = traffic::recorded(&control, turn).await?;
+    }
     if record.is_none() && stories.is_empty() {
         let site = unreachable_site.map(|site| format!("site {site}"));
         let lost: Vec<_> = unreachable

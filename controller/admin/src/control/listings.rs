@@ -17,7 +17,6 @@ use izar_admin_types::{self as view, DeploymentSummary, Peers};
 use izar_cluster::peers::ask_all;
 use izar_common::id::NodeId;
 use izar_state::Config;
-use izar_state::turns::Turn;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -25,33 +24,11 @@ use super::error::Error;
 use super::{Control, Shared};
 use crate::describe;
 
-/// Most turns in a listing: all closed turns that the state remembers.
-const TURN_LIMIT: usize = izar_state::turns::REMEMBERED;
-
-/// Default number of turns in a listing.
-const DEFAULT_TURNS: usize = 100;
-
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Reading {
     #[serde(default)]
     pub stale: bool,
-}
-
-#[derive(Debug, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct TurnsQuery {
-    #[serde(default = "default_turns")]
-    limit: usize,
-    /// Only turns that are still running.
-    #[serde(default)]
-    open: bool,
-    #[serde(default)]
-    stale: bool,
-}
-
-fn default_turns() -> usize {
-    DEFAULT_TURNS
 }
 
 pub(super) type Asked<T> = Result<Query<T>, QueryRejection>;
@@ -78,7 +55,7 @@ impl Control {
         Ok(self.parts.raft.config().borrow().clone())
     }
 
-    async fn caught_up(&self, stale: bool) -> Result<(), Error> {
+    pub(super) async fn caught_up(&self, stale: bool) -> Result<(), Error> {
         if !stale {
             self.parts.raft.read_index().await?;
         }
@@ -264,37 +241,6 @@ pub async fn requests(Extract(control): Shared) -> Json<view::Requests> {
     Json(view::Requests {
         requests: control.parts.turns.running(),
     })
-}
-
-pub async fn turns(
-    Extract(control): Shared,
-    asked: Asked<TurnsQuery>,
-) -> Result<Json<view::Turns>, Error> {
-    let TurnsQuery { limit, open, stale } = query(asked)?;
-    if !(1..=TURN_LIMIT).contains(&limit) {
-        return Err(Error::Invalid(format!(
-            "limit: {limit} is not in 1..={TURN_LIMIT}"
-        )));
-    }
-    control.caught_up(stale).await?;
-    let mut turns = Vec::new();
-    let mut add = |site, all: &mut dyn DoubleEndedIterator<Item = &Turn>| {
-        let wanted = all.rev().filter(|turn| !open || turn.closed.is_none());
-        turns.extend(
-            wanted
-                .take(limit)
-                .map(|turn| view::TurnView::at(&site, turn)),
-        );
-    };
-    control.parts.raft.state().read(|state| {
-        add(state.site().clone(), &mut state.turns());
-        if let Some(partner) = state.partner() {
-            add(partner.site.clone(), &mut state.partner_turns());
-        }
-    });
-    turns.sort_by_key(|turn| std::cmp::Reverse(turn.turn));
-    turns.truncate(limit);
-    Ok(Json(view::Turns { turns }))
 }
 
 pub async fn peers(Extract(control): Shared) -> Json<Peers> {

@@ -180,7 +180,7 @@ fn describe(
             .get(&Routed::key(name.as_str(), model.as_str()));
         let counted = counted.cloned().unwrap_or_default();
         let quantile_ms =
-            |quantile| Some((counted.first_token.quantile(quantile)? * 1e3).ceil() as u64);
+            |quantile| Some((counted.first_token.quantile(quantile)? * 1e3).round() as u64);
         let ready = match control.parts.models.hosted().get(model) {
             Some(hosted) => hosted.probed().map(|result| result.is_ok()),
             None => Some(control.parts.models.is_ready(model)),

@@ -164,6 +164,7 @@ impl From<&Interval> for Point {
             requests: tenths(traffic.answers as f64 / seconds),
             errors: tenths(traffic.errors as f64 / seconds),
             tokens: tenths(traffic.tokens as f64 / seconds),
+            refusals: tenths(traffic.client_errors as f64 / seconds),
             p50_ms: quantile_ms(0.5),
             p95_ms: quantile_ms(0.95),
             running: interval.running.saturating_sub(interval.queued),

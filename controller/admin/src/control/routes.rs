@@ -16,7 +16,8 @@ use super::{
     Control, Shared, acts, agents, alerts, audit, backup, cache, clock, controllers, deploy, disks,
     download, drain, explain, filters, gpus, guards, history, keys, knowledge, leaks, level,
     listings, logs, model_routes, models, objects, options, overview, providers, pulls, reader,
-    redeploy, removals, revocations, separation, sites, sizing, storage, tenants, usage, users,
+    redeploy, removals, revocations, separation, sites, sizing, storage, tenants, traffic, usage,
+    users,
 };
 use route::{Route, delete, get, post, put};
 
@@ -93,7 +94,9 @@ fn reading() -> Vec<Route> {
         get("/v1/filters", filters::list, "Lists the projects with word lists"),
         get("/v1/guards", guards::list, "Lists the guard services, and the projects that use them"),
         get("/v1/requests", listings::requests, "Lists running requests"),
-        get("/v1/turns", listings::turns, "Lists recorded requests"),
+        get("/v1/turns", traffic::turns, "Lists recorded requests"),
+        get("/v1/history", traffic::history, "Shows the last week's traffic by model and project"),
+        get("/v1/changes", traffic::changes, "Lists the last week's changes of deployments and routes"),
         get("/v1/controllers", controllers::list, "Lists the controllers"),
         get("/v1/peers", listings::peers, "Checks the other controllers"),
         get("/v1/sites", sites::overview, "Shows the link to the other site"),

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use izar_cluster::metrics::{LONG, Metrics};
+use izar_cluster::metrics::Metrics;
 use izar_common::id::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::Reading;
+use super::latencies::{Coarse, Latencies};
 
 /// Intervals that are kept: ten minutes.
 const INTERVALS: usize = 300;
@@ -21,12 +22,17 @@ pub struct Traffic {
     pub answers: u64,
     /// Answers with a 5xx status, and streams that ended in an error.
     pub errors: u64,
+    /// Answers with a 4xx status.
+    pub client_errors: u64,
     /// Requests that a queue refused.
     pub refused: u64,
     /// Generated tokens.
     pub tokens: u64,
     /// Times to the first token, by deployment.
+    #[serde(rename = "first_token_us")]
     pub first_token: BTreeMap<String, Latencies>,
+    #[serde(rename = "first_token")]
+    pub coarse_first_token: BTreeMap<String, Coarse>,
     /// By [`Routed::key`].
     pub routed: BTreeMap<String, Routed>,
 }
@@ -39,12 +45,11 @@ pub struct Routed {
     pub errors: u64,
     /// Requests that went on to a fall-back.
     pub passed_on: u64,
+    #[serde(rename = "first_token_us")]
     pub first_token: Latencies,
+    #[serde(rename = "first_token")]
+    pub coarse_first_token: Coarse,
 }
-
-/// How many times fell into each bucket of [`LONG`], and beyond the last.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Latencies(pub Vec<u64>);
 
 /// The time between two snapshots.
 #[derive(Debug, Clone, Default)]
@@ -122,6 +127,7 @@ impl Traffic {
             {
                 traffic.answers += counter.get();
                 traffic.errors += u64::from(code.starts_with('5')) * counter.get();
+                traffic.client_errors += u64::from(code.starts_with('4')) * counter.get();
             }
         });
         metrics
@@ -131,7 +137,10 @@ impl Traffic {
             traffic.tokens += u64::from(labels[0] == "completion") * counter.get();
         });
         metrics.first_token_seconds.each(|labels, histogram| {
-            let latencies = Latencies(histogram.counts());
+            let latencies = Latencies::of(histogram);
+            traffic
+                .coarse_first_token
+                .insert(labels[0].to_owned(), latencies.coarse());
             traffic.first_token.insert(labels[0].to_owned(), latencies);
         });
         metrics.route_requests.each(|labels, counter| {
@@ -148,9 +157,23 @@ impl Traffic {
                 .routed
                 .entry(Routed::key(labels[0], labels[1]))
                 .or_default();
-            routed.first_token = Latencies(histogram.counts());
+            routed.first_token = Latencies::of(histogram);
+            routed.coarse_first_token = routed.first_token.coarse();
         });
         traffic
+    }
+
+    /// Fills in the times of a controller that sent only coarse ones.
+    pub fn estimate_missing(&mut self) {
+        for (deployment, coarse) in std::mem::take(&mut self.coarse_first_token) {
+            let times = self.first_token.entry(deployment);
+            times.or_insert_with(|| coarse.estimate());
+        }
+        for routed in self.routed.values_mut() {
+            if routed.first_token.count() == 0 {
+                routed.first_token = routed.coarse_first_token.estimate();
+            }
+        }
     }
 
     /// The times to the first token of all deployments.
@@ -173,14 +196,16 @@ impl Traffic {
             if let Some(before) = before.routed.get(key) {
                 now.subtract(before);
             }
-            now.requests > 0
+            now.requests > 0 || now.first_token.count() > 0
         });
         Self {
             answers: self.answers.saturating_sub(before.answers),
             errors: self.errors.saturating_sub(before.errors),
             refused: self.refused.saturating_sub(before.refused),
             tokens: self.tokens.saturating_sub(before.tokens),
+            client_errors: self.client_errors.saturating_sub(before.client_errors),
             first_token,
+            coarse_first_token: BTreeMap::new(),
             routed,
         }
     }
@@ -188,6 +213,7 @@ impl Traffic {
     fn add(&mut self, other: &Self) {
         self.answers += other.answers;
         self.errors += other.errors;
+        self.client_errors += other.client_errors;
         self.refused += other.refused;
         self.tokens += other.tokens;
         for (deployment, latencies) in &other.first_token {
@@ -218,40 +244,6 @@ impl Routed {
         self.errors = self.errors.saturating_sub(before.errors);
         self.passed_on = self.passed_on.saturating_sub(before.passed_on);
         self.first_token.subtract(&before.first_token);
-    }
-}
-
-impl Latencies {
-    pub fn count(&self) -> u64 {
-        self.0.iter().sum()
-    }
-
-    /// Estimates a quantile in seconds; `None` without any times. Interpolates within a bucket, like
-    /// Prometheus's `histogram_quantile`, so that both fire the same alerts.
-    pub fn quantile(&self, quantile: f64) -> Option<f64> {
-        let mut rank = quantile * self.count() as f64;
-        let mut lower = 0.0;
-        for (&count, &upper) in self.0.iter().zip(LONG) {
-            if count > 0 && rank <= count as f64 {
-                return Some(lower + (upper - lower) * rank / count as f64);
-            }
-            rank -= count as f64;
-            lower = upper;
-        }
-        (self.count() > 0).then_some(lower)
-    }
-
-    fn subtract(&mut self, before: &Self) {
-        for (now, before) in self.0.iter_mut().zip(&before.0) {
-            *now = now.saturating_sub(*before);
-        }
-    }
-
-    fn add(&mut self, other: &Self) {
-        self.0.resize(self.0.len().max(other.0.len()), 0);
-        for (sum, count) in self.0.iter_mut().zip(&other.0) {
-            *sum += count;
-        }
     }
 }
 
@@ -314,18 +306,19 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_interpolated_within_their_bucket() {
-        let of = |ms: &[u64]| {
+    fn quantiles_are_right_and_estimated_for_an_older_controller() {
+        for (ms, estimate_ms) in [(30, 37.5), (2_600, 3_750.0), (4_600, 3_750.0)] {
             let metrics = Metrics::default();
             let histogram = metrics.first_token_seconds.with(&["m"]);
-            for ms in ms {
-                histogram.observe(Duration::from_millis(*ms));
+            histogram.observe(Duration::from_millis(ms));
+            let mut sent = serde_json::json!(Traffic::of(&metrics));
+            for expected_ms in [ms as f64, estimate_ms] {
+                let mut traffic: Traffic = serde_json::from_str(&sent.to_string()).unwrap();
+                traffic.estimate_missing();
+                let shown_ms = traffic.all_first_tokens().quantile(0.95).unwrap() * 1e3;
+                assert!((shown_ms / expected_ms - 1.0).abs() < 0.04, "{shown_ms}");
+                sent.as_object_mut().unwrap().remove("first_token_us");
             }
-            Traffic::of(&metrics).all_first_tokens().quantile(0.5)
-        };
-        assert_eq!(of(&[]), None);
-        assert_eq!(of(&[600, 900]), Some(0.75));
-        assert_eq!(of(&[400, 900]), Some(0.5));
-        assert_eq!(of(&[1_000_000]), Some(300.0));
+        }
     }
 }

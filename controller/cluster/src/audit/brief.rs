@@ -4,7 +4,8 @@ use std::borrow::Cow;
 
 use izar_common::clock::Hlc;
 use izar_common::id::TurnId;
-use izar_state::audit::{Error, Frame};
+use izar_history::changes::project_of;
+use izar_state::audit::{Error, Event, Frame};
 use izar_state::erasures::ErasureTarget;
 use serde::Deserialize;
 
@@ -15,7 +16,8 @@ pub struct Brief<'a> {
     pub ms: u64,
     pub event: &'a str,
     pub request: Option<TurnId>,
-    pub project: Option<&'a str>,
+    /// For an act, the project that it was about.
+    pub project: Option<Cow<'a, str>>,
     /// For an act, the administrator's key.
     pub key: Option<&'a str>,
     pub actor: Option<Cow<'a, str>>,
@@ -76,6 +78,10 @@ impl<'a> Brief<'a> {
             Some(Opening { turn, project, key }) => (Some(turn), Some(project), Some(key)),
             None => (what.turn, project, what.key),
         };
+        let project = match what.event {
+            "administered" | "filter_set" => changed_project(frame)?.map(Cow::Owned),
+            _ => project.map(Cow::Borrowed),
+        };
         // The record of an erasure has a reserved id there, unless it is about one turn or item.
         let request =
             request.filter(|id| matches!(ErasureTarget::of(Some(*id)), ErasureTarget::One(_)));
@@ -95,4 +101,13 @@ impl<'a> Brief<'a> {
             status: what.status,
         })
     }
+}
+
+/// These records are rare, so they are read whole.
+fn changed_project(frame: &Frame<'_>) -> Result<Option<String>, Error> {
+    Ok(match frame.record()?.what {
+        Event::Administered { act } => project_of(&act),
+        Event::FilterSet { filter } => Some(filter.project.into()),
+        _ => None,
+    })
 }

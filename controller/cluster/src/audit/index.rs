@@ -11,6 +11,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use izar_common::id::TurnId;
 use izar_common::wire::{self, Wire};
 use izar_consensus::store::{Reader, Sealed, Segment};
 use izar_state::audit;
@@ -123,7 +124,7 @@ impl Index {
             let names = [
                 Some(brief.site),
                 Some(brief.event),
-                brief.project,
+                brief.project.as_deref(),
                 brief.key,
             ];
             let kind = (
@@ -150,16 +151,14 @@ impl Index {
         if query.actor.is_some() {
             wanted[1] = Some(act);
         }
+        let word_list = checksum("filter_set");
         let is_wanted = |(names, status): &Kind| {
-            // Indexes that older versions made do not have the keys of acts.
-            let known = if names[1] == act && names[3] == nobody {
-                3
-            } else {
-                4
-            };
-            let mut pairs = wanted.iter().zip(names).take(known);
-            pairs.all(|(wanted, name)| wanted.is_none_or(|wanted| wanted == *name))
-                && query.has_status(*status)
+            // Indexes that older versions made lack the projects and keys of these events.
+            let may_lack = names[1] == act || names[1] == word_list;
+            let mut pairs = wanted.iter().zip(*names);
+            pairs.all(|(wanted, name)| {
+                wanted.is_none_or(|wanted| wanted == name) || (may_lack && name == nobody)
+            }) && query.has_status(*status)
         };
         let kinds = self.kinds.iter().filter(|(kind, _)| is_wanted(kind));
         let bits = kinds.fold(0, |all, (_, bits)| all | bits);
@@ -167,6 +166,7 @@ impl Index {
         let may_match = |(at, stretch): &(usize, &Stretch)| {
             let (least, greatest) = stretch.requests;
             bits >> at & 1 == 1
+                && query.has_arrivals(TurnId(least), TurnId(greatest))
                 && query.overlaps(stretch.ms.0, stretch.ms.1)
                 && query
                     .request

@@ -1,13 +1,13 @@
 //! Finds records of both sites by time, key, administrator, end user, project, route, provider, guard, status,
 //! event or request id. Blocks on the disk.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::str::FromStr;
 
 use anyhow::Context;
-use izar_admin_types::audit::{Entry, Page};
+use izar_admin_types::audit::{Entry, Page, differences};
 use izar_common::id::TurnId;
-use izar_consensus::store::Reader;
+use izar_consensus::store::{Reader, Segment};
 use izar_state::audit::{self, Event, Frame, Position, Record};
 use izar_state::erasures::{ErasureTarget, Extent};
 use izar_state::filter::Hit;
@@ -36,6 +36,8 @@ pub struct Query {
     pub actor: Option<String>,
     pub status: Option<Status>,
     pub request: Option<TurnId>,
+    /// Only the records of requests that arrived in this time.
+    pub arrived_ms: Option<Range<u64>>,
     /// These four match `turn_opened` and `called` records. With `event`, the first also finds a user's erasures.
     pub user: Option<Sought>,
     pub route: Option<String>,
@@ -85,11 +87,38 @@ pub(super) fn scan(
     start: Start,
     mut visit: impl FnMut(Position, &Frame<'_>) -> anyhow::Result<ControlFlow<()>>,
 ) -> anyhow::Result<Position> {
+    candidates(disk, indexes, query, start, |position, frame| {
+        let damaged = || {
+            format!(
+                "read audit segment {} before byte {}",
+                position.segment, position.offset
+            )
+        };
+        match query.selects(frame).with_context(damaged)? {
+            true => visit(position, frame),
+            false => Ok(ControlFlow::Continue(())),
+        }
+    })
+}
+
+/// Like [`scan`], but shows every record that the indexes cannot rule out.
+pub(super) fn candidates(
+    disk: &Reader,
+    indexes: &Indexes,
+    query: &Query,
+    start: Start,
+    mut visit: impl FnMut(Position, &Frame<'_>) -> anyhow::Result<ControlFlow<()>>,
+) -> anyhow::Result<Position> {
     let trail = disk.trail()?;
     for segment in start.order(trail.segments.iter().collect()) {
         let number = segment.number();
         let at = |offset: usize| Position::new(number, offset);
         if !start.reaches(at(0), at(usize::MAX)) {
+            continue;
+        }
+        if let (Segment::Sealed { sealed, .. }, Some(arrived)) = (segment, &query.arrived_ms)
+            && sealed.last_ms < arrived.start
+        {
             continue;
         }
         for mut range in start.order(indexes.ranges(segment, query)?) {
@@ -106,10 +135,7 @@ pub(super) fn scan(
             let frames: Result<_, _> = audit::records(&bytes).collect();
             for frame in start.order(frames.with_context(damaged)?) {
                 let position = at(range.start + frame.end());
-                if start.reaches(position, position)
-                    && query.selects(&frame).with_context(damaged)?
-                    && visit(position, &frame)?.is_break()
-                {
+                if start.reaches(position, position) && visit(position, &frame)?.is_break() {
                     return Ok(trail.end());
                 }
             }
@@ -147,22 +173,26 @@ impl Query {
             return Ok(true);
         }
         let is_candidate = self.event.is_some() || matches!(brief.event, "turn_opened" | "called");
-        Ok(
-            is_candidate
-                && self.has_facts(&frame.record()?.what, brief.project.unwrap_or_default()),
-        )
+        Ok(is_candidate
+            && self.has_facts(
+                &frame.record()?.what,
+                brief.project.as_deref().unwrap_or_default(),
+            ))
     }
 
     fn matches(&self, brief: &Brief<'_>) -> bool {
         let is = |wanted: &Option<String>, name| wanted.is_none() || wanted.as_deref() == name;
         is(&self.site, Some(brief.site))
             && is(&self.event, Some(brief.event))
-            && is(&self.project, brief.project)
+            && is(&self.project, brief.project.as_deref())
             && is(&self.key, brief.key)
             && self.has_actor(brief.actor.as_deref())
             && self.has_status(brief.status)
             && self.overlaps(brief.ms, brief.ms)
             && (self.request.is_none() || self.request == brief.request)
+            && brief
+                .request
+                .map_or(self.arrived_ms.is_none(), |id| self.has_arrivals(id, id))
     }
 
     fn has_facts(&self, event: &Event, project: &str) -> bool {
@@ -195,6 +225,11 @@ impl Query {
     pub(super) fn has_status(&self, status: Option<u16>) -> bool {
         self.status
             .is_none_or(|Status(low, high)| (Some(low)..=Some(high)).contains(&status))
+    }
+
+    pub(super) fn has_arrivals(&self, first: TurnId, last: TurnId) -> bool {
+        let arrived = self.arrived_ms.as_ref();
+        arrived.is_none_or(|wanted| last.ms() >= wanted.start && first.ms() < wanted.end)
     }
 
     pub(super) fn overlaps(&self, first_ms: u64, last_ms: u64) -> bool {
@@ -240,7 +275,7 @@ pub(super) fn entry(position: Position, frame: &Frame<'_>) -> anyhow::Result<Ent
         seq,
         event: brief.event.to_owned(),
         request: brief.request,
-        project: brief.project.map(str::to_owned),
+        project: brief.project.map(String::from),
         key: brief.key.map(str::to_owned),
         address,
         status: brief.status,
@@ -250,6 +285,10 @@ pub(super) fn entry(position: Position, frame: &Frame<'_>) -> anyhow::Result<Ent
         sent_to,
         guard,
         summary: format!("{:.200}", summary(&what)).replace(char::is_control, " "),
+        differences: match &what {
+            Event::Administered { act } => differences::of(act),
+            _ => Vec::new(),
+        },
         record: serde_json::from_slice(frame.payload())?,
     })
 }
@@ -316,6 +355,10 @@ fn summary(event: &Event) -> String {
                 ErasureTarget::Wipe(Extent::Project | Extent::Tenant) => "all data".to_owned(),
             };
             format!("project {project}, {target}, count {count}")
+        }
+        Event::RefusalsCounted(refusals) => {
+            let count: u64 = refusals.counts.iter().map(|one| one.count).sum();
+            format!("count {count}")
         }
         Event::Checkpoint(signed) => {
             format!(

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use izar_admin_types::TurnView;
 use izar_admin_types::audit::proof::Signer;
 use izar_admin_types::audit::{Entry, cef};
 use izar_common::clock::Hlc;
@@ -13,14 +14,14 @@ use izar_consensus::store::{Opened, Store, Write};
 use izar_state::State;
 use izar_state::audit::{self, Call, Checkpoint, Event, Frames, Order, Position, Record};
 use izar_state::command::{Batch, Command, Origin};
-use izar_state::fixture::name;
+use izar_state::fixture::{self, name};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use super::index::Indexes;
 use super::proof::prove;
 use super::search::{self, Query, Start};
-use super::{export, verify};
+use super::{export, turns, verify};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -75,6 +76,10 @@ impl Site {
     }
 
     fn apply(&mut self, day: u64, order: Order, edit: impl Fn(&mut Record)) {
+        self.run(day, vec![Command::Audit(order)], edit);
+    }
+
+    fn run(&mut self, day: u64, commands: Vec<Command>, edit: impl Fn(&mut Record)) {
         let seq = self.state.applied() + 1;
         let batch = Batch {
             origin: Origin {
@@ -84,7 +89,7 @@ impl Site {
             seq,
             floor: seq,
             at: Hlc::from_ms(day * DAY_MS),
-            commands: vec![Command::Audit(order)],
+            commands,
         };
         let (applied, mut audit) = (self.state.apply(seq, &batch), Frames::default());
         for mut record in applied.audit.decoded() {
@@ -135,6 +140,39 @@ impl Site {
     fn faults(&self, export: &Path) -> Vec<String> {
         let mut report = verify::export(export, Some(self.key.public())).unwrap();
         report.trails.remove(0).faults
+    }
+}
+
+#[test]
+fn the_trail_shows_turns_as_the_state_does_even_across_segments() {
+    let mut site = Site::new(|_| ());
+    site.run(20, vec![fixture::key("k")], |_| ());
+    for (opened, closed) in [(20, 20), (21, 30), (31, 32), (40, 40)] {
+        let turn = TurnId::random(opened * DAY_MS).0;
+        site.run(opened, vec![fixture::open(turn, "k", 1)], |_| ());
+        site.run(closed, vec![fixture::close(turn)], |_| ());
+    }
+    site.store.flush().unwrap();
+
+    let indexes = Indexes::new(site.dir.path());
+    for (days, least_days, model, count) in [
+        (0..50, 0, "m", 4),
+        (21..22, 0, "m", 1),
+        (0..50, 1, "m", 2),
+        (0..50, 0, "other", 0),
+    ] {
+        let filter = turns::Filter {
+            arrived_ms: days.start * DAY_MS..days.end * DAY_MS,
+            model: Some(model.into()),
+            project: Some("default".into()),
+            min_duration_ms: least_days * DAY_MS,
+            now_ms: 50 * DAY_MS,
+        };
+        let found = turns::find(&site.store.reader(), &indexes, &filter, 9).unwrap();
+        let known = site.state.turns().rev().filter(|turn| filter.matches(turn));
+        let known: Vec<_> = known.map(|turn| TurnView::at(&name("a"), turn)).collect();
+        assert_eq!(known.len(), count);
+        assert_eq!(format!("{:?}", found.turns), format!("{known:?}"));
     }
 }
 

@@ -1,10 +1,11 @@
 //! Counters, gauges, histograms, and numbers that are read when the page is requested.
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use izar_history::distribution::Distribution;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::{MetricType, TypedMetric, counter, gauge};
@@ -86,12 +87,24 @@ struct Buckets {
     /// One for each bound, and one for longer durations.
     counts: Box<[AtomicU64]>,
     sum_ns: AtomicU64,
+    /// The same durations in microseconds, if Izar itself shows their quantiles.
+    distribution: Option<Mutex<Distribution>>,
 }
 
 impl Histogram {
     /// `bounds` are seconds, in ascending order.
     pub fn new(bounds: &'static [f64]) -> Self {
+        Self::build(bounds, None)
+    }
+
+    /// Also keeps [`Histogram::buckets_us`], for which each observation takes a lock.
+    pub fn with_quantiles(bounds: &'static [f64]) -> Self {
+        Self::build(bounds, Some(Mutex::default()))
+    }
+
+    fn build(bounds: &'static [f64], distribution: Option<Mutex<Distribution>>) -> Self {
         Self(Arc::new(Buckets {
+            distribution,
             bounds,
             counts: (0..=bounds.len()).map(|_| AtomicU64::new(0)).collect(),
             sum_ns: AtomicU64::new(0),
@@ -103,19 +116,23 @@ impl Histogram {
         let at = self.0.bounds.partition_point(|bound| *bound < seconds);
         self.0.counts[at].fetch_add(1, Relaxed);
         self.0.sum_ns.fetch_add(duration.as_nanos() as u64, Relaxed);
+        if let Some(mut distribution) = self.distribution() {
+            distribution.add(duration.as_micros() as u64, 1);
+        }
     }
 
-    /// One count for each bound, and one for longer durations.
-    pub fn counts(&self) -> Vec<u64> {
-        self.0
-            .counts
-            .iter()
-            .map(|count| count.load(Relaxed))
-            .collect()
+    /// See [`Distribution::buckets`].
+    pub fn buckets_us(&self) -> Vec<(u32, u64)> {
+        self.distribution().map_or_else(Vec::new, |it| it.buckets())
     }
 
     pub fn count(&self) -> u64 {
-        self.counts().iter().sum()
+        self.0.counts.iter().map(|count| count.load(Relaxed)).sum()
+    }
+
+    fn distribution(&self) -> Option<MutexGuard<'_, Distribution>> {
+        let held = self.0.distribution.as_ref()?.lock();
+        Some(held.expect("no panic while the distribution is held"))
     }
 }
 

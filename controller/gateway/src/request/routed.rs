@@ -89,6 +89,7 @@ async fn offer<T, F: Future<Output = Result<T, Error>>>(
                 internal::pause(&error).await;
             }
             Err(error) if is_single => {
+                crate::visit::note_target(targets.current().model);
                 targets.pass_on(claim.turn().unwrap_or(received.ctx.turn), error)?
             }
             answered => return answered,

@@ -2,7 +2,9 @@
 //!
 //! The record is made by the entry that makes the change, so neither exists without the other.
 
+use izar_common::id::DeploymentId;
 use izar_common::planted::Bug;
+use izar_common::wire::level;
 use std::net::IpAddr;
 
 use serde_json::{Value, json};
@@ -117,8 +119,12 @@ impl State {
                 config.describe_deployment(&deployment.id)
             }
             Command::Undeploy(id) => config.describe_deployment(id),
-            Command::SetOptions { new, .. } => config.describe_options(&new.deployment),
-            Command::SetRollout { deployment, .. } => config.describe_rollout(deployment),
+            Command::SetOptions { new, .. } => {
+                self.naming(&new.deployment, config.describe_options(&new.deployment))
+            }
+            Command::SetRollout { deployment, .. } => {
+                self.naming(deployment, config.describe_rollout(deployment))
+            }
             Command::SetAlias { alias, .. } => config.describe_alias(alias),
             Command::SetRoute { name, .. } => config.describe_route(name),
             Command::SetStanding { agent, .. } => config.describe_standing(agent),
@@ -167,5 +173,13 @@ impl State {
             | Command::SubmitForUser { .. }
             | Command::Scale(..) => Value::Null,
         }
+    }
+
+    /// Adds the deployment's name, which the path of an order to deploy lacks.
+    fn naming(&self, deployment: &DeploymentId, mut described: Value) -> Value {
+        if self.usable_level() >= level::FOURTH {
+            described["id"] = json!(deployment);
+        }
+        described
     }
 }

@@ -146,6 +146,7 @@ fn of_audit(order: &audit::Order) -> Footprint<'_> {
         | audit::Order::Calls { .. }
         | audit::Order::DescribedCalls { .. }
         | audit::Order::NoteEstimate(_)
+        | audit::Order::Refusals(..)
         | audit::Order::Forwarded(..)
         | audit::Order::NoteModelKey { .. } => NOTHING,
     }

@@ -767,6 +767,10 @@ impl Draw {
         }
     }
 
+    pub fn count_refusals(&self) -> Drawn {
+        one(izar_state::fixture::refusals(random(), self.now_ms))
+    }
+
     pub fn record_call(&self) -> Drawn {
         let call = audit::Call {
             turn: TurnId::random(self.now_ms),

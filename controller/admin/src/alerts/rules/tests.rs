@@ -9,7 +9,7 @@ use izar_state::sites::feed::Backlog;
 
 use super::*;
 use crate::monitor::Reading;
-use crate::monitor::history::Latencies;
+use crate::monitor::latencies::Latencies;
 
 const NOW_MS: u64 = 1_798_200_000_000;
 
@@ -122,7 +122,9 @@ impl World {
 
     /// How many first tokens took just under 500 ms, and just over.
     fn first_tokens(&mut self, fast: u64, slow: u64) {
-        let latencies = Latencies(vec![0, 0, 0, 0, 0, 0, 0, 0, fast, slow]);
+        let mut latencies = Latencies::default();
+        latencies.record(std::time::Duration::from_millis(480), fast);
+        latencies.record(std::time::Duration::from_millis(520), slow);
         self.traffic.first_token.insert("m".into(), latencies);
     }
 

@@ -1,0 +1,159 @@
+//! What an administrator's act has changed, field by field.
+
+use std::fmt;
+
+use izar_state::audit::acts::Act;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// The differences of one act, and the characters of a name or value. Its record has everything.
+const DIFFERENCE_LIMIT: usize = 24;
+const TEXT_LIMIT: usize = 100;
+
+/// A field that has changed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Difference {
+    /// Such as `engine.max_batch`; empty for the whole thing.
+    pub field: String,
+    /// In JSON, cut after 100 characters; `None` if it was not set. What is created or removed has only its name.
+    pub before: Option<String>,
+    pub after: Option<String>,
+}
+
+/// Compares an act's subject before and after.
+pub fn of(act: &Act) -> Vec<Difference> {
+    between(&act.before, &act.after)
+}
+
+/// Such as `engine.max_batch 16 -> 1, replicas 1 -> 2`.
+pub fn in_words(differences: &[Difference]) -> String {
+    let each: Vec<String> = differences.iter().map(ToString::to_string).collect();
+    each.join(", ")
+}
+
+impl fmt::Display for Difference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [before, after] = [&self.before, &self.after].map(|it| it.as_deref().unwrap_or("null"));
+        match self.field.as_str() {
+            "" if self.before.is_none() => write!(f, "created {after}"),
+            "" if self.after.is_none() => write!(f, "removed"),
+            "" => write!(f, "{before} -> {after}"),
+            field => write!(f, "{field} {before} -> {after}"),
+        }
+    }
+}
+
+fn between(before: &Value, after: &Value) -> Vec<Difference> {
+    let mut found = Vec::new();
+    match (before, after) {
+        (Value::Null, _) | (_, Value::Null) => compare("", name(before), name(after), &mut found),
+        _ => compare("", before, after, &mut found),
+    }
+    found.truncate(DIFFERENCE_LIMIT);
+    found
+}
+
+fn name(value: &Value) -> &Value {
+    value.get("id").or(value.get("name")).unwrap_or(value)
+}
+
+fn compare(field: &str, before: &Value, after: &Value, found: &mut Vec<Difference>) {
+    let within = |name: &str| match field {
+        "" => name.to_owned(),
+        _ => format!("{field}.{name}"),
+    };
+    let is_whole = field.is_empty() && (before.is_null() || after.is_null());
+    match (before, after) {
+        _ if before == after => {}
+        (Value::Object(_) | Value::Null, Value::Object(_) | Value::Null) if !is_whole => {
+            let dropped = keys(before).filter(|key| after.get(key).is_none());
+            for key in keys(after).chain(dropped) {
+                compare(&within(key), &before[key], &after[key], found);
+            }
+        }
+        // The targets of a route.
+        (Value::Array(old), Value::Array(new))
+            if let (Some(old), Some(new)) = (weights(old), weights(new))
+                && old != new =>
+        {
+            compare(field, &old, &new, found)
+        }
+        _ => {
+            let [before, after] = [before, after].map(|it| (!it.is_null()).then(|| it.to_string()));
+            let skipped = match (&before, &after) {
+                (Some(before), Some(after)) => common_start(before, after),
+                _ => 0,
+            };
+            found.push(Difference {
+                field: excerpt(field, 0),
+                before: before.map(|text| excerpt(&text, skipped)),
+                after: after.map(|text| excerpt(&text, skipped)),
+            });
+        }
+    }
+}
+
+fn keys(value: &Value) -> impl Iterator<Item = &str> {
+    let fields = value.as_object().into_iter().flatten();
+    fields.map(|(key, _)| key.as_str())
+}
+
+/// Turns targets into an object of their weights.
+fn weights(targets: &[Value]) -> Option<Value> {
+    let each = targets.iter();
+    each.map(|it| Some((it["deployment"].as_str()?, it.get("weight")?.clone())))
+        .collect()
+}
+
+/// How many characters to leave out, so that the excerpts of two long texts show where they differ.
+fn common_start(one: &str, other: &str) -> usize {
+    let same = one.chars().zip(other.chars()).take_while(|(a, b)| a == b);
+    match one.len().max(other.len()) > TEXT_LIMIT {
+        true => same.count().saturating_sub(TEXT_LIMIT / 2),
+        false => 0,
+    }
+}
+
+fn excerpt(text: &str, skipped: usize) -> String {
+    let mut rest = text.chars().skip(skipped);
+    let shown: String = rest.by_ref().take(TEXT_LIMIT).collect();
+    let [start, end] =
+        [skipped > 0, rest.next().is_some()].map(|is_cut| if is_cut { "…" } else { "" });
+    format!("{start}{shown}{end}").replace(char::is_control, " ")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn fields_that_are_changed_added_or_dropped_are_named() {
+        let route = |weight: u32| json!({"targets": [{"deployment": "new", "weight": weight}]});
+        for (before, after, words) in [
+            (
+                json!({"a": {"b": 16}}),
+                json!({"a": {"b": 1}}),
+                "a.b 16 -> 1",
+            ),
+            (json!({"a": 1}), json!({"b": 2}), "b null -> 2, a 1 -> null"),
+            (json!({"a": {"b": 1}}), json!({"a": null}), "a.b 1 -> null"),
+            (json!(null), json!({"id": "x", "a": 1}), "created \"x\""),
+            (route(1), json!(null), "removed"),
+            (route(5), route(50), "targets.new 5 -> 50"),
+            (route(5), route(5), ""),
+        ] {
+            assert_eq!(in_words(&between(&before, &after)), words);
+        }
+    }
+
+    #[test]
+    fn long_values_are_cut_around_their_difference() {
+        let with = |word: &str| json!(format!("{0}{word}{0}", "字".repeat(500)));
+        let words = in_words(&between(&with("old"), &with("new")));
+        assert!(words.contains("old") && words.contains("new"), "{words}");
+        assert!(words.chars().count() < 3 * TEXT_LIMIT);
+    }
+}

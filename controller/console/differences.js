@@ -1,0 +1,13 @@
+// @ts-check
+// What an administrator's act has changed, in words. Fields keep the names that they have in records.
+
+import { t } from "./text.js";
+
+/** @param {Difference[]} [all] @returns {string[]} */
+export function differences(all = []) {
+  return all.map(({ field, before, after }) => {
+    if (!field && before === null) return t("created {0}", after);
+    if (!field && after === null) return t("removed");
+    return `${field} ${before ?? t("not set")} → ${after ?? t("not set")}`.trim();
+  });
+}

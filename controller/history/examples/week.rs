@@ -1,0 +1,168 @@
+//! Measures the history of a week with 1,000 projects and ten models.
+//!
+//! `cargo run --release -p izar-history --example week [REQUESTS]`. Requests are spread evenly, so that hardly
+//! any two share a counter, which is the worst case. Each measurement has a process of its own.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command as Process;
+use std::time::Instant;
+
+use anyhow::{Context, ensure};
+use izar_common::blob;
+use izar_common::clock::Hlc;
+use izar_common::id::Hash;
+use izar_disk::{Sealed, Segment};
+use izar_history::{History, Query, WEEK_MS};
+use izar_state::audit::{self, Event, Record};
+use izar_state::command::Command;
+use izar_state::fixture::{self, name};
+use izar_state::turns::{Closing, Outcome};
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+const NOW_MS: u64 = 1_800_000_000_000;
+const SEGMENT_BYTES: usize = 16 << 20;
+
+fn main() -> anyhow::Result<()> {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let requests: u64 = arguments.first().map_or(Ok(1_000_000), |it| it.parse())?;
+    if let Some(dir) = arguments.get(1) {
+        return measure(Path::new(dir), requests);
+    }
+
+    let dir = tempfile::tempdir()?;
+    write_trail(dir.path(), requests)?;
+    for title in ["from the trail alone", "after a restart"] {
+        println!("{title}:");
+        let mut process = Process::new(std::env::current_exe()?);
+        process.arg(requests.to_string()).arg(dir.path());
+        ensure!(process.status()?.success(), "the measurement failed");
+    }
+    Ok(())
+}
+
+fn measure(dir: &Path, requests: u64) -> anyhow::Result<()> {
+    let store = blob::Store::open(dir.join("audit"))?;
+    let listed: Vec<Sealed> = serde_json::from_slice(&fs::read(dir.join("list"))?)?;
+    let segment = |sealed: Sealed| Segment::Sealed {
+        path: store.path(&sealed.hash),
+        sealed,
+    };
+    let trail: Vec<Segment> = listed.into_iter().map(segment).collect();
+    let file = dir.join("history");
+
+    let mut history = timed("start", || {
+        let saved = History::load(name("east"), &file, &trail);
+        let mut history = saved.unwrap_or_else(|_| History::new(name("east")));
+        while history.advance(&trail, NOW_MS) {}
+        history
+    })?;
+    for (title, project) in [
+        ("the whole week", None),
+        ("one project's week", Some("project-7")),
+    ] {
+        let query = Query {
+            since_ms: 0,
+            until_ms: NOW_MS,
+            model: None,
+            project: project.map(str::to_owned),
+            steps: 300,
+        };
+        let report = timed(title, || history.report(&query, NOW_MS))?;
+        if project.is_none() {
+            ensure!(report.total.requests == requests, "requests are missing");
+            println!(
+                "  {} projects, folded: {}",
+                report.projects.total, report.is_folded
+            );
+        }
+    }
+    history.save(&file, NOW_MS)?;
+
+    let status = fs::read_to_string("/proc/self/status")?;
+    let peak_kib = first_number(status.split("VmHWM:").nth(1).unwrap_or_default())?;
+    println!("  file: {} MiB", fs::metadata(file)?.len() >> 20);
+    println!("  peak memory of the process: {} MiB", peak_kib >> 10);
+    Ok(())
+}
+
+fn timed<T>(title: &str, work: impl FnOnce() -> T) -> anyhow::Result<T> {
+    let cpu_ns = || first_number(&fs::read_to_string("/proc/self/schedstat")?);
+    let (started, before_ns) = (Instant::now(), cpu_ns()?);
+    let result = work();
+    let cpu_ms = (cpu_ns()? - before_ns) / 1_000_000;
+    println!(
+        "  {title}: {cpu_ms} ms of CPU, {:.2?} in all",
+        started.elapsed()
+    );
+    Ok(result)
+}
+
+fn first_number(text: &str) -> anyhow::Result<u64> {
+    Ok(text
+        .split_whitespace()
+        .next()
+        .context("read /proc")?
+        .parse()?)
+}
+
+fn write_trail(dir: &Path, requests: u64) -> anyhow::Result<()> {
+    let store = blob::Store::open(dir.join("audit"))?;
+    let mut random = SmallRng::seed_from_u64(1);
+    let (mut frames, mut listed) = (Vec::new(), Vec::new());
+    for i in 0..requests {
+        let arrived_ms = NOW_MS - WEEK_MS + i * WEEK_MS / requests;
+        for (seq, (after_ms, what)) in (2 * i + 1..).zip(turn(arrived_ms, &mut random)) {
+            let at = Hlc::from_ms(arrived_ms + u64::from(after_ms));
+            audit::encode(
+                &Record {
+                    site: name("east"),
+                    seq,
+                    at,
+                    what,
+                },
+                &mut frames,
+            );
+        }
+        if frames.len() >= SEGMENT_BYTES || i + 1 == requests {
+            listed.push(izar_disk::seal(listed.len() as u64 + 1, &frames, &store)?);
+            frames.clear();
+        }
+    }
+    Ok(fs::write(dir.join("list"), serde_json::to_vec(&listed)?)?)
+}
+
+/// The two events of a turn, each with its time since the arrival.
+fn turn(arrived_ms: u64, random: &mut SmallRng) -> [(u32, Event); 2] {
+    let id = u128::from(arrived_ms) << 80 | u128::from(random.random::<u64>());
+    let (Command::OpenTurn(mut opening), Command::CloseTurn { turn, mut outcome }) = (
+        fixture::open(id, "key-0123456789abcdef", 1),
+        fixture::close(id),
+    ) else {
+        unreachable!("these fixtures open and close a turn")
+    };
+    opening.project = name(&format!("project-{}", random.random_range(0..1_000)));
+    opening.deployment = name(&format!("model-{}", random.random_range(0..10)));
+    opening.details.request_digest = Some(Hash(random.random()));
+
+    let waited_ms: u32 = random.random_range(0..2_000);
+    let first_token_ms = waited_ms + random.random_range(30..5_000u32);
+    let total_ms = first_token_ms + random.random_range(1_000..60_000u32);
+    if let Outcome::Finished { usage, course, .. } = &mut outcome {
+        usage.completion_tokens = random.random_range(2..2_000);
+        course.answers = vec![Hash(random.random())];
+        (course.first_token_ms, course.total_ms) = (Some(first_token_ms), total_ms);
+    }
+    let closing = Closing {
+        turn,
+        project: opening.project.clone(),
+        key: opening.key.clone(),
+        status: outcome.status(),
+        outcome,
+    };
+    [
+        (waited_ms, Event::TurnOpened { opening }),
+        (total_ms, Event::TurnClosed(closing)),
+    ]
+}

@@ -1,0 +1,87 @@
+//! Picks single fields from the two records of a turn. Pure.
+//!
+//! Every controller reads them for every request, and parsing their JSON would cost several percent of the
+//! request rate. Searching for `"name":` is exact: these records are frozen and compact, no client chooses
+//! their keys, and a quote within a string is always escaped.
+
+use std::sync::LazyLock;
+
+use izar_common::id::TurnId;
+use memchr::memmem::Finder;
+
+/// From a `turn_opened` record.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Opened<'a> {
+    pub turn: TurnId,
+    pub project: &'a str,
+    pub model: &'a str,
+    /// It was answered without a quorum, so the time of its record says nothing about it.
+    pub is_provisional: bool,
+}
+
+/// From a `turn_closed` or `turn_corrected` record.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Closed<'a> {
+    pub turn: TurnId,
+    pub project: &'a str,
+    pub status: u64,
+    pub tokens: u64,
+    pub first_token_ms: Option<u64>,
+    pub total_ms: u64,
+}
+
+/// The rest of a record. Fields are taken in the order in which they are written.
+struct Rest<'a>(&'a [u8]);
+
+macro_rules! field {
+    ($name:literal) => {{
+        static FINDER: LazyLock<Finder<'static>> =
+            LazyLock::new(|| Finder::new(concat!('"', $name, "\":")));
+        &*FINDER
+    }};
+}
+
+impl<'a> Opened<'a> {
+    pub fn of(json: &'a [u8]) -> Option<Self> {
+        let mut rest = Rest(json);
+        Some(Self {
+            turn: rest.name(field!("turn"))?.parse().ok()?,
+            project: rest.name(field!("project"))?,
+            model: rest.name(field!("deployment"))?,
+            is_provisional: rest.value(field!("provisional")) == Some("true"),
+        })
+    }
+}
+
+impl<'a> Closed<'a> {
+    pub fn of(json: &'a [u8]) -> Option<Self> {
+        let mut rest = Rest(json);
+        Some(Self {
+            turn: rest.name(field!("turn"))?.parse().ok()?,
+            project: rest.name(field!("project"))?,
+            status: rest.number(field!("status"))?,
+            // An abandoned turn has none of these.
+            tokens: rest.number(field!("completion_tokens")).unwrap_or(0),
+            first_token_ms: rest.number(field!("first_token_ms")),
+            total_ms: rest.number(field!("total_ms")).unwrap_or(0),
+        })
+    }
+}
+
+impl<'a> Rest<'a> {
+    fn number(&mut self, field: &Finder<'_>) -> Option<u64> {
+        self.value(field)?.parse().ok()
+    }
+
+    fn name(&mut self, field: &Finder<'_>) -> Option<&'a str> {
+        self.value(field)?.strip_prefix('"')?.strip_suffix('"')
+    }
+
+    /// Names have no commas, braces or escapes.
+    fn value(&mut self, field: &Finder<'_>) -> Option<&'a str> {
+        let from = &self.0[field.find(self.0)? + field.needle().len()..];
+        let (value, rest) = from.split_at(memchr::memchr2(b',', b'}', from)?);
+        self.0 = rest;
+        std::str::from_utf8(value).ok()
+    }
+}

@@ -1,0 +1,35 @@
+//! Counts of refused requests. The trail has only some of a flood's refusals one by one, but these are exact.
+
+use izar_common::id::{DeploymentId, ProjectId};
+use serde::{Deserialize, Serialize};
+
+/// An upper bound for the bytes of one count.
+pub(super) const COUNT_BYTES: usize = 400;
+
+/// What one controller has refused since its last such record.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Refusals {
+    /// Random. If the quorum is lost, the same counts may be recorded twice, with the same id.
+    pub id: u64,
+    pub counts: Vec<Count>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Count {
+    pub of: Refusal,
+    pub count: u64,
+}
+
+/// What refusals have in common if they are counted together.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Refusal {
+    /// The beginning of the minute in which the requests arrived.
+    pub minute_ms: u64,
+    pub project: Option<ProjectId>,
+    /// Unknown if the body was not read, or named no model that exists.
+    pub model: Option<DeploymentId>,
+    /// The error's code.
+    pub code: String,
+    /// Whether they are also recorded as turns, like prompts that a word list blocks.
+    pub has_turn: bool,
+}
