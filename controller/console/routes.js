@@ -6,7 +6,7 @@ import { button, confirm, h } from "./dom.js";
 import { amount, changed, grid } from "./forms.js";
 import { Loaded, action, listing, matching, muted, toolbar } from "./parts.js";
 import { MAX_WEIGHT, editRoute } from "./route-editor.js";
-import { number, percent, t, withUnit } from "./text.js";
+import { latency, number, percent, t } from "./text.js";
 import { badge, meter, table } from "./views.js";
 
 /**
@@ -73,8 +73,8 @@ function targets(state, route) {
     [t("Requests"), (row) => number(row.requests), "number"],
     [t("Errors"), (row) => h("span", { class: row.errors > 0 && "error" }, number(row.errors)), "number"],
     [t("Passed on"), (row) => number(row.passed_on), "number"],
-    [t("First token, p50"), (row) => withUnit(row.first_token_p50_ms, "ms"), "number"],
-    [t("First token, p95"), (row) => withUnit(row.first_token_p95_ms, "ms"), "number"],
+    [t("First token, p50"), (row) => latency(row.first_token_p50_ms), "number"],
+    [t("First token, p95"), (row) => latency(row.first_token_p95_ms), "number"],
   ]);
   if (state.may("system")) {
     const small = { class: "small" };

@@ -155,6 +155,11 @@ class WithEcho(Reader):
         self.do("izar models deploy echo --name prod --wait")
         self.follow()
 
+    def test_history(self):
+        self.start()
+        self.open("history")
+        self.follow()
+
     def test_hosted(self):
         self.start()
         self.open("hosted")
