@@ -78,6 +78,8 @@ pub struct Ask<'a> {
     pub needs_seed: bool,
     /// Izar has chosen the engine's flags.
     pub is_ours: bool,
+    /// The first event must begin with the log-probabilities of the prompt, after its first token.
+    pub scores_prompt: bool,
 }
 
 #[derive(Debug, Default)]

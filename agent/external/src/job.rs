@@ -2,12 +2,14 @@
 //!
 //! Every answer is checked against its grammar and the length of its prompt, before the client gets its tokens.
 
+mod scoring;
+
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::{Context, ensure};
-use izar_common::chat::{Finish, Grammar, Job, JobEvent, Token, Usage};
+use izar_common::chat::{Finish, Grammar, Job, JobEvent, Logprobs, Token, Usage};
 use izar_common::quotes::REFUSAL;
 use izar_common::wire::external::Kind;
 use izar_text::Text;
@@ -55,6 +57,8 @@ pub struct Answer<'a> {
     /// What the client has of it.
     pub tokens: Vec<Token>,
     usage: Usage,
+    /// How many tokens of the prompt the client has got before it.
+    echoed: u32,
     id: u64,
     outbox: &'a Outbox,
 }
@@ -80,11 +84,14 @@ impl Engine {
             self.check(job)?;
             // The last worker may have failed between its last token and its end.
             if job
-                .delivered
+                .answered()
                 .last()
                 .is_some_and(|last| job.sampling.stop_tokens.contains(last))
             {
                 return Ok(Finish::Stop);
+            }
+            if job.sampling.echo {
+                return answer.after_scores(job).await;
             }
             if let Some(thinking) = Thinking::of(job, self) {
                 return thinking.write(job, &mut answer).await;
@@ -114,10 +121,11 @@ impl Engine {
     pub fn begin<'a>(&'a self, id: u64, job: &Job, outbox: &'a Outbox) -> Answer<'a> {
         Answer {
             engine: self,
-            tokens: job.delivered.clone(),
+            tokens: job.answered().to_vec(),
+            echoed: job.echoed() as u32,
             usage: Usage {
                 prompt_tokens: job.prompt.len() as u32,
-                completion_tokens: job.delivered.len() as u32,
+                completion_tokens: job.answered().len() as u32,
                 ..Usage::default()
             },
             id,
@@ -181,7 +189,12 @@ impl Engine {
         self.facts.context.unwrap_or(u32::MAX).saturating_sub(used)
     }
 
-    async fn open<'a>(&'a self, job: &'a Job, pause: Option<Token>) -> anyhow::Result<Stream<'a>> {
+    async fn open<'a>(
+        &'a self,
+        job: &'a Job,
+        pause: Option<Token>,
+        scores_prompt: bool,
+    ) -> anyhow::Result<Stream<'a>> {
         let eos = if job.sampling.ignore_eos {
             &[]
         } else {
@@ -201,6 +214,7 @@ impl Engine {
             room: self.room(job),
             needs_seed: self.facts.needs_seed,
             is_ours: self.is_ours,
+            scores_prompt,
         };
         let (path, mut body) = dialect::of(self.kind).request(&ask)?;
 
@@ -243,7 +257,7 @@ impl Answer<'_> {
         if self.usage.completion_tokens >= job.sampling.max_tokens {
             return Ok(Finish::Length);
         }
-        self.relay(engine.open(job, pause).await?).await
+        self.relay(engine.open(job, pause, false).await?).await
     }
 
     async fn relay(&mut self, mut stream: Stream<'_>) -> anyhow::Result<Finish> {
@@ -262,7 +276,10 @@ impl Answer<'_> {
                 stream.check_prompt(counted)?;
             }
             // Later requests find in the cache what this answer has put there.
-            if let Some(cached) = event.cached.filter(|_| job.delivered.is_empty()) {
+            if let Some(cached) = event
+                .cached
+                .filter(|_| job.delivered.is_empty() && self.echoed == 0)
+            {
                 usage.cached_tokens = cached;
             }
 
@@ -284,7 +301,7 @@ impl Answer<'_> {
             if !tokens.is_empty() {
                 self.tokens.extend(&tokens);
                 let tokens = JobEvent::Tokens {
-                    position,
+                    position: self.echoed + position,
                     tokens,
                     logprobs,
                 };
@@ -354,15 +371,22 @@ impl Stream<'_> {
 
         if let Some(at) = end {
             let last = event.tokens[at];
+            // Clients that score a prompt expect an entry for the end token, too.
             let is_shown = self.pause == Some(last)
+                || sampling.echo
                 || (sampling.include_stop && sampling.stop_tokens.contains(&last));
             event.tokens.truncate(at + usize::from(is_shown));
             event.logprobs.truncate(event.tokens.len());
         }
-        for scores in &mut event.logprobs {
-            scores.top.sort_by(|a, b| b.1.total_cmp(&a.1));
-            scores.top.truncate(sampling.logprobs.unwrap_or(0).into());
-        }
+        keep_best(&mut event.logprobs, sampling.logprobs);
         Ok(())
+    }
+}
+
+/// Sorts the alternatives of each token, and keeps as many as the client wants.
+fn keep_best(logprobs: &mut [Logprobs], count: Option<u8>) {
+    for scores in logprobs {
+        scores.top.sort_by(|a, b| b.1.total_cmp(&a.1));
+        scores.top.truncate(count.unwrap_or(0).into());
     }
 }

@@ -87,7 +87,7 @@ impl Kind {
         let has_grammar = sampling.grammar.is_some();
         let fields = [
             ("ignore_eos", has_grammar && sampling.ignore_eos),
-            ("echo", sampling.echo),
+            ("echo", (self != Self::Vllm || has_grammar) && sampling.echo),
             ("bad_words", !sampling.bad_words.is_empty()),
             (
                 "allowed_token_ids",

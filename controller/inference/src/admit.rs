@@ -567,7 +567,9 @@ fn check_engine(served: &Served, sampling: &Sampling) -> Result<(), Error> {
     };
     let (field, what) = match external.kind.unsupported(sampling) {
         _ if served.adapter.is_some() => ("model", "adapters".to_owned()),
-        Some("echo") => ("echo", "`echo` together with `logprobs`".to_owned()),
+        Some("echo") if sampling.grammar.is_none() => {
+            ("echo", "`echo` together with `logprobs`".to_owned())
+        }
         Some(field) => (field, format!("`{field}` in such a request")),
         None => return Ok(()),
     };

@@ -39,8 +39,9 @@ struct Choice {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Scores {
-    token_logprobs: Vec<f32>,
-    top_logprobs: Vec<BTreeMap<String, f32>>,
+    /// Both are null for the first token of a prompt.
+    token_logprobs: Vec<Option<f32>>,
+    top_logprobs: Vec<Option<BTreeMap<String, f32>>>,
     /// What [`WITH_IMAGES`] returns instead.
     content: Vec<Score>,
 }
@@ -135,6 +136,7 @@ impl Dialect for Vllm {
             "stop_token_ids": ask.ends,
             "allowed_token_ids": Some(&sampling.allowed_tokens).filter(|tokens| !tokens.is_empty()),
             "logprobs": sampling.logprobs,
+            "echo": ask.scores_prompt.then_some(true),
             "structured_outputs": structure,
         }));
         let path;
@@ -180,13 +182,14 @@ impl Dialect for Vllm {
         let id = |(name, logprob): (String, f32)| {
             Some((name.strip_prefix("token_id:")?.parse().ok()?, logprob))
         };
-        let logprobs =
-            std::iter::zip(scores.token_logprobs, scores.top_logprobs).map(|(logprob, top)| {
-                Logprobs {
-                    logprob,
-                    top: top.into_iter().filter_map(id).collect(),
-                }
-            });
+        let logprobs = std::iter::zip(scores.token_logprobs, scores.top_logprobs).filter_map(
+            |(logprob, top)| {
+                Some(Logprobs {
+                    logprob: logprob?,
+                    top: top?.into_iter().filter_map(id).collect(),
+                })
+            },
+        );
         Ok(Event {
             tokens: choice
                 .token_ids
