@@ -72,6 +72,10 @@ const URGENCY: &[Note] = &[
 /// Headers that dialects read as well.
 const REPEATING: &[Note] = &[
     note(
+        "X-Izar-Replica",
+        "The only replica that may answer, such as `prod.0`. It needs a key with the system role.",
+    ),
+    note(
         "Idempotency-Key",
         "Makes the request safe to repeat: the same key and body get the same answer.",
     )

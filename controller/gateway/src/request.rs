@@ -42,6 +42,7 @@ pub mod background;
 mod endpoint;
 mod identify;
 mod prompts;
+mod replica;
 mod routed;
 pub mod stored;
 pub mod unattended;
@@ -123,6 +124,9 @@ async fn receive(
         caller,
         body,
     };
+    if let Some(name) = headers.get(replica::HEADER) {
+        replica::choose(gateway, name, &request, &mut received)?;
+    }
     if request.prompts.is_empty() {
         received.caller = Box::pin(gateway.keys.confirm(&received.caller)).await?;
         gateway.quotas.count_request(&mut received.caller).await?;

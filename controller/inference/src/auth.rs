@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 
 use izar_common::clock::wall_ms;
-use izar_common::id::{KeyId, TenantId};
+use izar_common::id::{DeploymentId, KeyId, TenantId, WorkerId};
 use izar_common::seal::{Pepper, Under};
 use izar_state::access::nonces::Nonce;
 use izar_state::access::policy::{Operation, Policy};
@@ -32,6 +32,8 @@ pub struct Caller {
     pub nonce: Option<Nonce>,
     /// What a client's request was allowed; `None` for work that has a `Mandate` instead.
     pub grant: Option<Grant>,
+    /// The replica that an administrator has chosen for this request, with its deployment.
+    pub replica: Option<Box<(DeploymentId, WorkerId)>>,
     /// The configuration in which the key was found.
     pub(crate) config_index: u64,
 }
@@ -66,6 +68,7 @@ impl Caller {
             stored_turns: tenant.replicated,
             nonce: None,
             grant: None,
+            replica: None,
             config_index: config.applied,
         })
     }

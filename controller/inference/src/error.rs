@@ -569,7 +569,9 @@ impl From<NoPlace> for Error {
                 models: Vec::new(),
             },
             NoPlace::CrashesWorkers => Error::CrashesWorkers,
-            NoPlace::NoReplicaReady { .. } | NoPlace::Spared { .. } => Error::NoReplica { reason },
+            NoPlace::NoReplicaReady { .. } | NoPlace::Spared { .. } | NoPlace::Chosen(_) => {
+                Error::NoReplica { reason }
+            }
             NoPlace::AllFull { .. } => Error::ReplicasFull { reason },
         }
     }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use izar_common::id::DeploymentId;
+use izar_common::id::{DeploymentId, WorkerId};
 
 /// Why no worker can take a job.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -29,6 +29,8 @@ pub enum NoPlace {
     },
     #[error("this request crashes workers")]
     CrashesWorkers,
+    #[error("the replica {0}, which X-Izar-Replica names, cannot take the request")]
+    Chosen(WorkerId),
 }
 
 /// Counts the replicas that cannot take the job, by their state.

@@ -78,6 +78,8 @@ pub struct Requirements<'a> {
     pub request: Option<&'a Fingerprint>,
     /// The worker of the request's first choice or copy. The others join it, so that they cannot crash every replica.
     pub beside: Option<&'a WorkerId>,
+    /// The replica that an administrator has chosen. No other gets the job, even if this one fails.
+    pub chosen: Option<&'a WorkerId>,
     pub class: Class,
     /// Tokens that are already known: the prompt, and the part of the answer that was delivered.
     pub tokens: u32,
@@ -99,6 +101,7 @@ impl<'a> Requirements<'a> {
             avoid: &[],
             request: None,
             beside: None,
+            chosen: None,
             class,
             tokens: 0,
             names: &[],
@@ -157,9 +160,10 @@ pub fn place(
         .map(|(candidate, ..)| (tier(candidate), candidate.cost))
         .min()
     else {
-        return Err(match full {
-            0 => not_ready(fleet, config, required),
-            replicas => NoPlace::AllFull {
+        return Err(match (full, required.chosen) {
+            (0, Some(chosen)) => NoPlace::Chosen(chosen.clone()),
+            (0, None) => not_ready(fleet, config, required),
+            (replicas, _) => NoPlace::AllFull {
                 deployment: required.deployment.clone(),
                 replicas,
             },
@@ -207,8 +211,14 @@ fn confine<'a>(
         let suspicion = fleet.suspects.judge(request)?;
         if suspicion != Suspicion::None {
             let worker = apart::worker_for(fleet, config, required, request, suspicion)?;
-            return Ok((suspicion, Some(worker)));
+            return match required.chosen {
+                Some(chosen) if chosen != worker => Err(NoPlace::Chosen(chosen.clone())),
+                _ => Ok((suspicion, Some(worker))),
+            };
         }
+    }
+    if required.chosen.is_some() {
+        return Ok((Suspicion::None, required.chosen));
     }
     let has_room = |id: &&WorkerId| {
         ready_workers(fleet, config, required).any(|(_, view, worker)| {

@@ -45,6 +45,8 @@ pub struct Watch {
     key: KeyId,
     /// The worker of its first choice.
     pub(super) first: OnceLock<WorkerId>,
+    /// The only worker that may compute it, if an administrator has chosen one.
+    pub chosen: Option<WorkerId>,
 }
 
 impl Watch {
@@ -53,6 +55,7 @@ impl Watch {
             request,
             key,
             first: OnceLock::new(),
+            chosen: None,
         }
     }
 

@@ -306,6 +306,7 @@ impl Roster {
         let config = self.config.borrow().clone();
         let names = names(job, &config);
         let (now_ms, mut soft) = (wall_ms(), self.soft());
+        let chosen = watch.and_then(|watch| watch.chosen.as_ref());
         let copy = watch.and_then(|watch| soft.copies.worker(&watch.request));
         let required = Requirements {
             deployment: &job.deployment,
@@ -317,6 +318,7 @@ impl Roster {
                 .and_then(|watch| watch.first.get())
                 .or(copy.as_ref())
                 .filter(|_| job.attempt == 0 && avoid.is_empty()),
+            chosen,
             class: job.class,
             tokens: u32::try_from(job.prompt.len() + job.delivered.len()).unwrap_or(u32::MAX),
             names: &names,
@@ -351,7 +353,10 @@ impl Roster {
                 .is_some_and(|place| place.engine.external.is_some());
         // A job that was moved once, or that had to take a slow worker, stays. It would otherwise
         // move in circles.
-        let stays = job.attempt > 0 || is_pinned || soft.fleet.agents[&agent].is_sick(&worker);
+        let stays = job.attempt > 0
+            || is_pinned
+            || chosen.is_some()
+            || soft.fleet.agents[&agent].is_sick(&worker);
         let prompt = why.tokens - why.chosen.cached_tokens;
         let (roster, why, sent) = (self.clone(), Some(why), Instant::now());
         Ok((

@@ -79,7 +79,14 @@ pub fn watch<'a>(inference: &Inference, request: &'a Admitted) -> &'a Watch {
             (&work.task, &work.prompt, &work.sampling),
             is_routed.then_some(record.asked.digest),
         );
-        Watch::new(fingerprint, caller.key.id.clone())
+        let mut watch = Watch::new(fingerprint, caller.key.id.clone());
+        // A request may also use other deployments, such as the one that embeds its question.
+        if let Some(replica) = &caller.replica
+            && replica.0 == served.deployment
+        {
+            watch.chosen = Some(replica.1.clone());
+        }
+        watch
     })
 }
 

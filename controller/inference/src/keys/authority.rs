@@ -134,6 +134,7 @@ impl Keys {
     pub fn recheck(&self, caller: &Caller) -> Result<Caller, Error> {
         let mut current = Caller::of(&caller.key.id, &self.config())?;
         current.nonce = caller.nonce;
+        current.replica = caller.replica.clone();
         if let Some(grant) = caller.grant {
             let find = |at| {
                 self.find_secret(&caller.key, at, &current.key)

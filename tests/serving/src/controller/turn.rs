@@ -225,7 +225,7 @@ impl Turn {
             } => is_open || has_time,
             NoPlace::Spared { .. } | NoPlace::NoReplicaReady { .. } => is_open && has_time,
             NoPlace::AllFull { .. } => has_time,
-            NoPlace::NoDeployment(_) | NoPlace::CrashesWorkers => false,
+            NoPlace::NoDeployment(_) | NoPlace::CrashesWorkers | NoPlace::Chosen(_) => false,
         }
     }
 
