@@ -23,6 +23,9 @@ pub struct Api {
 #[error("{text}")]
 pub struct Refused {
     pub status: u16,
+    /// The error's `code` and `param`.
+    pub code: String,
+    pub field: String,
     text: String,
 }
 
@@ -58,19 +61,33 @@ impl Api {
     }
 
     pub async fn download(&self, path: &str) -> anyhow::Result<Bytes> {
-        self.send(Method::GET, path, JSON, Vec::new()).await
+        self.send(Method::GET, path, JSON, &[], Vec::new()).await
     }
 
     pub async fn post(&self, path: &str, body: &Value) -> anyhow::Result<Value> {
+        self.post_with(&[], path, body).await
+    }
+
+    /// Like `post`, with further headers.
+    pub async fn post_with(
+        &self,
+        headers: &[(&str, &str)],
+        path: &str,
+        body: &Value,
+    ) -> anyhow::Result<Value> {
         parse(
             &self
-                .send(Method::POST, path, JSON, body.to_string().into())
+                .send(Method::POST, path, JSON, headers, body.to_string().into())
                 .await?,
         )
     }
 
     pub async fn delete(&self, path: &str) -> anyhow::Result<Value> {
-        parse(&self.send(Method::DELETE, path, JSON, Vec::new()).await?)
+        parse(
+            &self
+                .send(Method::DELETE, path, JSON, &[], Vec::new())
+                .await?,
+        )
     }
 
     /// Reads all pages of a list.
@@ -136,6 +153,7 @@ impl Api {
                     Method::POST,
                     path,
                     &format!("multipart/form-data; boundary={boundary}"),
+                    &[],
                     body,
                 )
                 .await?,
@@ -148,6 +166,7 @@ impl Api {
         method: Method,
         path: &str,
         kind: &str,
+        headers: &[(&str, &str)],
         body: Vec<u8>,
     ) -> anyhow::Result<Bytes> {
         let (last, others) = self.endpoints.split_last().expect("there is an endpoint");
@@ -159,16 +178,12 @@ impl Api {
             }
         }
         let upload = (kind != JSON).then(|| chosen.for_uploads());
+        let mut headers = headers.to_vec();
+        headers.push(("content-type", kind));
         let response = upload
             .as_ref()
             .unwrap_or(chosen)
-            .send_as(
-                &[("content-type", kind)],
-                method,
-                path,
-                Some(&self.key),
-                body,
-            )
+            .send_as(&headers, method, path, Some(&self.key), body)
             .await?;
         let status = response.status().as_u16();
         let body = response
@@ -178,8 +193,11 @@ impl Api {
             .context("read the answer")?
             .to_bytes();
         if status >= 300 {
+            let answer = parse(&body).unwrap_or_default();
             bail!(Refused {
                 status,
+                code: text(&answer["error"]["code"]),
+                field: text(&answer["error"]["param"]),
                 text: error_text(status, &body)
             });
         }

@@ -1,6 +1,8 @@
 //! `izar models`: registered models and their deployments.
 
 pub mod bases;
+mod check;
+mod compare;
 mod deploy;
 pub mod import;
 mod logs;
@@ -8,6 +10,7 @@ mod plan;
 mod prune;
 mod pull;
 mod scaling;
+mod trial;
 mod wait;
 
 use std::path::PathBuf;
@@ -60,6 +63,10 @@ pub enum Command {
         #[command(flatten)]
         scaling: scaling::Scaling,
     },
+    /// Check that a deployment computes its model correctly, by itself or against a reference
+    Check(check::Options),
+    /// Ask two models your own questions, and compare their answers
+    Compare(compare::Options),
     /// Show the last lines that a deployment's workers have logged, and why they restarted
     Logs(logs::Options),
     /// Remove a deployment
@@ -143,6 +150,8 @@ pub async fn run(command: Command, common: &Common) -> anyhow::Result<()> {
                 .collect();
             show::print(common.json, &set, |_| changes.clone())
         }
+        Command::Check(options) => Box::pin(check::run(options, common)).await,
+        Command::Compare(options) => Box::pin(compare::run(options, common)).await,
         Command::Logs(options) => logs::run(options, common).await,
         Command::Undeploy { name } => {
             let gone: Value = admin

@@ -192,6 +192,7 @@ fn each_library_has_one_home() {
                 "controller/filter/src/fold",
                 "controller/search/src/words/fold",
                 "controller/documents/src/document/pdf/fonts",
+                "cli/src/models/compare/rules",
             ],
         ),
         (

@@ -138,6 +138,9 @@ pub struct DeploymentView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_change: Option<FailedChange>,
     pub workers: Vec<ReplicaView>,
+    /// Whether the model's files hold its layers in 4 bits. Missing if Izar cannot read them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored_in_4_bits: Option<bool>,
 }
 
 /// A saved change whose workers cannot start.

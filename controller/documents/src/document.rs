@@ -59,6 +59,7 @@ pub use format::Format;
 use gaps::Gaps;
 pub use gaps::Warning;
 use outline::{Block, Outline};
+pub use plain::separated;
 
 /// The most text of a document. Compressed formats can hold far more than their size.
 pub(crate) const TEXT_BYTES: usize = 64 << 20;

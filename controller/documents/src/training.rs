@@ -61,7 +61,11 @@ impl<'a> File<'a> {
         Ok(longest)
     }
 
-    fn each_object(&self, take: &mut dyn FnMut(&str) -> Result<(), String>) -> Result<(), Error> {
+    /// Passes the text of each object to `take`, which may refuse it with a reason.
+    pub fn each_object(
+        &self,
+        take: &mut dyn FnMut(&str) -> Result<(), String>,
+    ) -> Result<(), Error> {
         // Files that were joined on Windows have byte order marks in the middle, and Ctrl-Z at the end.
         let is_gap = |c: char| c.is_whitespace() || matches!(c, ',' | '\u{feff}' | '\x1a');
         let mut rest = &*self.0;

@@ -122,6 +122,9 @@ pub fn deployment(wanted: &Deployment, config: &Config, fleet: &Fleet) -> Deploy
                 reverted: is_reverted,
             }),
         workers,
+        stored_in_4_bits: fleet
+            .footprint(&wanted.revision)
+            .map(|model| model.is_int4()),
     }
 }
 

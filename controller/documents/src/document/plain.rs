@@ -1,6 +1,6 @@
 //! Decodes text files, and reads those without markup: prose, and tables with separators.
 
-mod separated;
+pub mod separated;
 
 use super::gaps::{Gap, Gaps};
 use super::outline::Block;

@@ -147,7 +147,7 @@ impl Dialect {
 }
 
 /// Removes the spaces before quoted fields, as in `a, "1,200"`. They would make the quotes ordinary text.
-fn unpadded(text: &str, separator: u8) -> Cow<'_, str> {
+pub fn unpadded(text: &str, separator: u8) -> Cow<'_, str> {
     if !text.contains(" \"") {
         return Cow::Borrowed(text);
     }
@@ -205,14 +205,15 @@ fn follows_empty_line(record: &StringRecord, text: &str) -> bool {
 }
 
 /// Exports write `="0012"` to keep Excel from dropping the zeros.
-fn value(field: &str) -> &str {
+pub fn value(field: &str) -> &str {
     let quoted = field
         .strip_prefix("=\"")
         .and_then(|rest| rest.strip_suffix('"'));
     quoted.unwrap_or(field)
 }
 
-fn records(text: &str, separator: u8) -> impl Iterator<Item = StringRecord> {
+/// Splits a text at an ASCII separator. Records may differ in length.
+pub fn records(text: &str, separator: u8) -> impl Iterator<Item = StringRecord> {
     let reader = csv::ReaderBuilder::new()
         .delimiter(separator)
         .has_headers(false)

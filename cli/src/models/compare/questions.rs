@@ -1,0 +1,327 @@
+//! Reads questions from CSV or JSON Lines, as spreadsheets and scripts save them. Pure.
+//!
+//! Columns are found by their names, never by their position. What could be read in two ways is refused
+//! with its line.
+
+use anyhow::{Context, anyhow, bail, ensure};
+use izar_documents::document::separated;
+use izar_documents::training;
+use serde::Serialize;
+use serde_json::{Map, Value};
+
+/// All answers are kept in memory.
+const QUESTIONS: usize = 10_000;
+/// How many rows of titles may precede the header.
+const TITLE_ROWS: usize = 20;
+const SEPARATORS: &[u8] = b"|,;\t";
+/// In a file with one column, commas belong to the question.
+const NO_SEPARATOR: u8 = 0;
+
+/// The names of each column, without case, spaces and punctuation.
+const QUESTION: &str = "question questions prompt query input instruction q 问题 問題 题目 提问";
+const EXPECTED: &str = "expected expectedanswer expectedanswers expectedoutput answer answers correctanswer \
+    reference referenceanswer target ideal output 答案 预期答案 期望答案 参考答案 标准答案 正确答案";
+const SYSTEM: &str = "system systemprompt systemmessage 系统提示 系统提示词";
+
+#[derive(Debug, PartialEq, Serialize)]
+pub struct Question {
+    pub question: String,
+    /// Any of them will do.
+    pub expected: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub system: Option<String>,
+}
+
+pub fn read(text: &str) -> anyhow::Result<Vec<Question>> {
+    let start = text.trim_start_matches(|c: char| c.is_whitespace() || c == '[');
+    let questions = match start.trim_end() {
+        "" | "]" => Vec::new(),
+        _ if start.starts_with('{') => read_objects(text)?,
+        _ => read_table(text)?,
+    };
+    ensure!(!questions.is_empty(), "it has no questions");
+    ensure!(
+        questions.len() <= QUESTIONS,
+        "it has more than {QUESTIONS} questions; divide it"
+    );
+    Ok(questions)
+}
+
+fn read_objects(text: &str) -> anyhow::Result<Vec<Question>> {
+    let file = training::File::new::<training::Error>(text.as_bytes(), |_| Ok(()))?;
+    let mut questions = Vec::new();
+    let read = file.each_object(&mut |json| {
+        questions.push(read_object(json).map_err(|error| error.to_string())?);
+        Ok(())
+    });
+    read.map_err(|error| match error {
+        training::Error::Line { line, reason } => anyhow!("line {line}: {reason}"),
+        other => other.into(),
+    })?;
+    Ok(questions)
+}
+
+fn read_object(json: &str) -> anyhow::Result<Question> {
+    let object: Map<String, Value> = serde_json::from_str(json)?;
+    let given = object
+        .iter()
+        .filter(|(_, value)| !value.is_null() && value.as_str() != Some(""));
+    let (names, values): (Vec<&str>, Vec<&Value>) =
+        given.map(|(name, value)| (name.as_str(), value)).unzip();
+    let text = |at: usize, value: &Value| match value {
+        Value::String(text) => Ok(text.trim().to_owned()),
+        Value::Number(_) | Value::Bool(_) => Ok(value.to_string()),
+        _ => Err(anyhow!("`{}` must be text", names[at])),
+    };
+    let field = |known| {
+        column(&names, known)?
+            .map(|at| text(at, values[at]))
+            .transpose()
+    };
+
+    let mut expected = Vec::new();
+    if let Some(at) = column(&names, EXPECTED)? {
+        match values[at] {
+            Value::Array(all) => {
+                expected = all
+                    .iter()
+                    .map(|one| text(at, one))
+                    .collect::<anyhow::Result<_>>()?
+            }
+            one => expected = alternatives(&text(at, one)?),
+        }
+    }
+    expected.retain(|one| !one.is_empty());
+    let question = field(QUESTION)?.filter(|text| !text.is_empty());
+    Ok(Question {
+        question: question.context("it has no `question`")?,
+        expected,
+        system: field(SYSTEM)?,
+    })
+}
+
+fn read_table(text: &str) -> anyhow::Result<Vec<Question>> {
+    let (separator, title_rows) = find_header(text)?;
+    let text = separated::unpadded(text, separator);
+    let mut records = separated::records(&text, separator)
+        .skip(title_rows)
+        .peekable();
+    let header = records.next().context("it has no header")?;
+    let names = Vec::from_iter(header.iter().map(str::trim));
+    let columns = [
+        column(&names, QUESTION)?,
+        column(&names, EXPECTED)?,
+        column(&names, SYSTEM)?,
+    ];
+    let width = names
+        .iter()
+        .rposition(|name| !name.is_empty())
+        .map_or(0, |last| last + 1);
+
+    let mut questions = Vec::new();
+    while let Some(record) = records.next().filter(|_| questions.len() <= QUESTIONS) {
+        let start = record.position().map_or(0, |at| at.byte() as usize);
+        let end = records
+            .peek()
+            .and_then(|next| next.position())
+            .map_or(text.len(), |at| at.byte() as usize);
+        let written = text[start..end].trim_start_matches('\n');
+        let line = || 1 + text[..end - written.len()].matches('\n').count();
+        let mut cells = Vec::from_iter(record.iter().map(|cell| separated::value(cell.trim())));
+        // Files that were joined repeat their header.
+        if cells == names {
+            continue;
+        }
+
+        // The parser drops the quotes of `"Hamlet" is by whom?`, and reads on if one is never closed.
+        let is_intact = |cell: &str| match cell.contains('\n') {
+            false if written.contains(cell) => true,
+            _ => {
+                written.contains(&format!(
+                    "\"{}\"",
+                    cell.trim_end_matches(' ').replace('"', "\"\"")
+                )) || written.contains(&format!("\"{}\"", cell.replace('"', "\"\"")))
+            }
+        };
+        ensure!(
+            record.iter().all(is_intact),
+            "line {}: a quote is not closed at the end of its cell; quote the whole cell, and double the quotes within it",
+            line()
+        );
+        ensure!(
+            cells.iter().skip(width).all(|cell| cell.is_empty()),
+            "line {}: it has more cells than the header; put a text with {:?} in quotes",
+            line(),
+            char::from(separator)
+        );
+
+        cells.resize(width, "");
+        let [question, expected, system] = columns.map(|at| at.map_or("", |at| cells[at]));
+        if question.is_empty() {
+            ensure!(
+                expected.is_empty(),
+                "line {}: it has an answer, but no question",
+                line()
+            );
+            continue;
+        }
+        questions.push(Question {
+            question: question.to_owned(),
+            expected: alternatives(expected),
+            system: (!system.is_empty()).then(|| system.to_owned()),
+        });
+    }
+    Ok(questions)
+}
+
+/// Returns the separator, and the number of rows above the header. A title may be "Questions" too, so the
+/// row with the most known names wins.
+fn find_header(text: &str) -> anyhow::Result<(u8, usize)> {
+    let mut found = Vec::new();
+    for &separator in SEPARATORS {
+        let text = separated::unpadded(text, separator);
+        for (row, record) in separated::records(&text, separator)
+            .take(TITLE_ROWS + 1)
+            .enumerate()
+        {
+            let has = |known: &str| record.iter().any(|name| is_named(name, known));
+            if has(QUESTION) {
+                let separator = if record.len() == 1 {
+                    NO_SEPARATOR
+                } else {
+                    separator
+                };
+                let filled = record.iter().filter(|name| !name.trim().is_empty()).count();
+                let rank = (
+                    has(EXPECTED),
+                    filled > 1,
+                    std::cmp::Reverse(row),
+                    record.len(),
+                );
+                found.push((rank, separator, row));
+            }
+        }
+    }
+    match found.into_iter().max() {
+        Some((_, separator, row)) => Ok((separator, row)),
+        None => bail!(
+            "it has no column of questions; begin it with the line `question` or `question,expected`"
+        ),
+    }
+}
+
+/// Finds the one name that is among the `known` ones. The first of these wins over the others.
+fn column(names: &[&str], known: &str) -> anyhow::Result<Option<usize>> {
+    let usual = known.split(' ').next().unwrap_or_default();
+    for wanted in [usual, known] {
+        let found = Vec::from_iter((0..names.len()).filter(|at| is_named(names[*at], wanted)));
+        match found[..] {
+            [] => {}
+            [at] => return Ok(Some(at)),
+            [one, other, ..] => bail!(
+                "both `{}` and `{}` could be `{usual}`; give only one that name",
+                names[one],
+                names[other]
+            ),
+        }
+    }
+    Ok(None)
+}
+
+fn is_named(name: &str, known: &str) -> bool {
+    // A remark may follow, as in "Expected (optional)".
+    let name = name.split(['(', '（']).next().unwrap_or_default();
+    let name = name
+        .to_lowercase()
+        .replace(|c: char| !c.is_alphanumeric(), "");
+    known.split_whitespace().any(|one| one == name)
+}
+
+fn alternatives(cell: &str) -> Vec<String> {
+    let all = cell.split(['|', '｜']).map(str::trim);
+    all.filter(|one| !one.is_empty())
+        .map(str::to_owned)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::prelude::*;
+    use serde_json::json;
+
+    use super::*;
+
+    fn question(question: &str, expected: &[&str]) -> Question {
+        let expected = expected.iter().map(|one| one.to_string()).collect();
+        Question {
+            question: question.into(),
+            expected,
+            system: None,
+        }
+    }
+
+    #[test]
+    fn usual_forms_give_the_same_questions() {
+        for file in [
+            "question,expected\n\"Two, or one?\",2|two\n",
+            "sep=;\nQuestions;;\n\nNo.;Expected answer; Question \n1;2 | two;Two, or one?\n;;\n",
+            "问题\t参考答案\nTwo, or one?\t2｜two\n问题\t参考答案",
+            "id, prompt, answer,\n7, \"Two, or one?\" , 2|two,\n",
+            r#"[{"Question": "Two, or one?", "expected": [2, "two"], "system": null}]"#,
+        ] {
+            assert_eq!(
+                read(file).unwrap(),
+                [question("Two, or one?", &["2", "two"])],
+                "{file}"
+            );
+        }
+        assert_eq!(
+            read("question\nTwo, or one?").unwrap(),
+            [question("Two, or one?", &[])]
+        );
+    }
+
+    #[test]
+    fn an_unclear_file_is_refused_with_its_cause() {
+        for (file, cause) in [
+            (" \n", "no questions"),
+            ("question,expected\n", "no questions"),
+            ("Why?,So\n", "no column of questions"),
+            ("prompt,input\na,b\n", "both `prompt` and `input`"),
+            (
+                "question,expected\n\nTwo, or one?,2\n",
+                "line 3: it has more cells",
+            ),
+            ("question,expected\n\"Why?,a\nHow?,b\n", "line 2: a quote"),
+            ("question,expected\n,a\n", "line 2: it has an answer"),
+            (
+                "{\"q\": \"a\"}\n{\"text\": \"b\"}",
+                "line 2: it has no `question`",
+            ),
+        ] {
+            let error = read(file).unwrap_err().to_string();
+            assert!(error.contains(cause), "{file}: {error}");
+        }
+    }
+
+    #[test]
+    fn any_text_survives_both_formats_and_no_file_panics() {
+        let mut rng = StdRng::seed_from_u64(1);
+        let pieces = [",", ";", "\t", "\"", "\n", " ", "药", "x", "{", "|"];
+        for _ in 0..500 {
+            let noise: String = (0..12).map(|_| *pieces.choose(&mut rng).unwrap()).collect();
+            let text = format!("x{noise}x");
+            let separator = pieces[..3].choose(&mut rng).unwrap();
+            let table = format!(
+                "question{separator}expected\n\"{}\"{separator}y\n",
+                text.replace('"', "\"\"")
+            );
+            let object = json!({ "question": text, "expected": "y" }).to_string();
+            for file in [table, object] {
+                assert_eq!(read(&file).unwrap(), [question(&text, &["y"])], "{file:?}");
+            }
+            let _ = read(&format!("question{separator}{noise}\n{noise}"));
+            let _ = read(&format!("{noise}\nquestion\n{noise}"));
+        }
+    }
+}

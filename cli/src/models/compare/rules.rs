@@ -1,0 +1,123 @@
+//! Whether an answer meets the expected one. Pure.
+//!
+//! Texts are compared as sequences of words, numbers and Chinese characters. So `4` is not found in `14`,
+//! `-4` or `4.5`, and `no` not in `know`.
+
+use clap::ValueEnum;
+use icu_normalizer::ComposingNormalizerBorrowed;
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub enum Rule {
+    /// The expected words appear anywhere in it
+    Contains,
+    /// It begins with them; for yes or no, and for choices
+    Starts,
+    /// It has no other words
+    Exact,
+}
+
+impl Rule {
+    pub fn is_met(self, expected: &str, answer: &str) -> bool {
+        let mut wanted = units(expected);
+        let mut given = units(answer);
+        if wanted.is_empty() {
+            return answer == expected;
+        }
+        // The choice "A" is not the article.
+        let is_choice = wanted == ["A"] && given.len() > 1;
+        if !is_choice {
+            wanted
+                .iter_mut()
+                .chain(&mut given)
+                .for_each(|unit| *unit = unit.to_lowercase());
+        }
+        match self {
+            Self::Contains => given.windows(wanted.len()).any(|part| part == wanted),
+            Self::Starts => given.starts_with(&wanted),
+            Self::Exact => given == wanted,
+        }
+    }
+}
+
+fn units(text: &str) -> Vec<String> {
+    // A Chinese comma never groups digits.
+    let text = text.replace('，', " ").replace('−', "-");
+    let text = ComposingNormalizerBorrowed::new_nfkc().normalize(&text);
+    let mut units = Vec::new();
+    let mut rest: &str = &text;
+    while let Some(first) = rest.chars().next() {
+        let mut length = first.len_utf8();
+        if first.is_ascii_digit() {
+            // In `3-4` and `COVID-19`, it is a hyphen.
+            let before_sign = text[..text.len() - rest.len()].strip_suffix('-');
+            let is_negative = before_sign
+                .is_some_and(|text| !text.ends_with(|c: char| c.is_ascii_alphanumeric()));
+            length = number_length(rest);
+            units.push(number(&rest[..length], is_negative));
+        } else if is_letter(first) {
+            length = rest.find(|c| !is_letter(c)).unwrap_or(rest.len());
+            units.push(rest[..length].to_owned());
+        } else if first.is_alphanumeric() || "+#%<>≤≥".contains(first) {
+            units.push(first.to_string());
+        }
+        rest = &rest[length..];
+    }
+    units
+}
+
+/// A letter of a script that puts spaces between words: not Thai, Chinese, Japanese or Korean.
+fn is_letter(c: char) -> bool {
+    c.is_alphabetic() && c < '\u{2e80}' && !('\u{e00}'..='\u{eff}').contains(&c)
+}
+
+/// The length of the number at the start, with its groups of thousands and its decimals.
+fn number_length(text: &str) -> usize {
+    let digits = |from: usize| {
+        text.bytes()
+            .skip(from)
+            .take_while(u8::is_ascii_digit)
+            .count()
+    };
+    let mut length = digits(0);
+    loop {
+        match (text.as_bytes().get(length), digits(length + 1)) {
+            (Some(b','), more @ 3) | (Some(b'.'), more @ 1..) => length += 1 + more,
+            _ => return length,
+        }
+    }
+}
+
+fn number(written: &str, is_negative: bool) -> String {
+    let digits = match written.matches('.').count() {
+        1 => written.trim_end_matches('0').trim_end_matches('.'),
+        _ => written,
+    };
+    let sign = if is_negative { "-" } else { "" };
+    format!("{sign}{}", digits.replace(',', ""))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spelling_does_not_count_but_every_word_and_digit_does() {
+        for (expected, answer, is_met) in [
+            ("new york", "It is **New  York**.", true),
+            ("1000", "About 1,000.00 km", true),
+            ("500 mg", "每次５００mg。", true),
+            ("北京", "首都是北京市。", true),
+            ("café", "Cafe\u{301}", true),
+            ("4", "3-4 days", true),
+            ("4", "14, -4, 4.5, 0.4 or 4,000", false),
+            ("no", "I know nothing", false),
+            ("A", "B is a metal", false),
+            ("C++", "C", false),
+            ("?", "Why", false),
+        ] {
+            assert_eq!(Rule::Contains.is_met(expected, answer), is_met, "{answer}");
+        }
+        assert!(Rule::Starts.is_met("是", "是的") && !Rule::Starts.is_met("是", "不是"));
+        assert!(Rule::Exact.is_met("yes", "Yes.") && !Rule::Exact.is_met("yes", "Yes and no"));
+    }
+}
