@@ -1,6 +1,7 @@
 """What goes wrong in a mock whose MOCK_LOG folder has a file named `fault`, even an empty one.
 
 A prompt that begins with one of the tokens below then causes its fault. The file may name one for all prompts.
+With `unscored`, vLLM leaves out all log-probabilities.
 """
 
 import os

@@ -5,6 +5,7 @@ import re
 import time
 from uuid import uuid4
 
+import faults
 import schema as s
 from engine import Answer, Engine
 from schema import Json, Table, require
@@ -93,6 +94,7 @@ FIELDS: Table = {
     "presence_penalty": s.number(-2, 2),
     "logit_bias": s.optional(lambda value: s.biases(value) and len(value) <= 1024),
     "logprobs": s.optional(s.integer(0, 20)),
+    "echo": s.one_of(True),
     "seed": s.optional(s.integer()),
     "ignore_eos": s.boolean,
     "skip_special_tokens": s.boolean,
@@ -103,7 +105,7 @@ FIELDS: Table = {
     "cache_salt": s.optional(lambda value: s.text(value) and bool(re.fullmatch(r"[^@/\\\x00]{1,128}", value))),
 }
 SHARED = ("model", "stream", "stream_options", "priority", "cache_salt")
-ONLY_IN_COMPLETIONS = ("prompt", "return_token_ids", "return_tokens_as_token_ids")
+ONLY_IN_COMPLETIONS = ("prompt", "echo", "return_token_ids", "return_tokens_as_token_ids")
 SAMPLING: Table = {name: rule for name, rule in FIELDS.items() if name not in SHARED + ONLY_IN_COMPLETIONS}
 GENERATE: Table = {name: FIELDS[name] for name in SHARED} | {
     "token_ids": FIELDS["prompt"],
@@ -188,10 +190,15 @@ class Vllm(Engine):
         scores = self.logprobs_by_id if "token_ids" in body else self.logprobs
 
         def send(answer: Answer, new: list[int]) -> None:
+            scored = None if top is None or faults.current() == "unscored" else scores(answer, new, top)
+            if scored and body.get("echo") and len(new) == len(answer.tokens):
+                before = self.logprobs(answer, prompt, top or 0)
+                before["token_logprobs"][0] = before["top_logprobs"][0] = None
+                scored = {name: before[name] + scored[name] for name in scored}
             # Encoding a whole object for every token would make the mock the bottleneck.
             connection.event(
                 f'{opening},"choices":[{{"index":0,"text":"{" x" * len(new)}",'
-                f'"logprobs":{"null" if top is None else encode(scores(answer, new, top))},'
+                f'"logprobs":{encode(scored) if scored else "null"},'
                 f'"finish_reason":{encode(answer.finish) if answer.finish else "null"},'
                 f'"stop_reason":{new[-1] if answer.finish == "stop" else "null"},'
                 f'"prompt_token_ids":{echoed if len(new) == len(answer.tokens) else "null"},'

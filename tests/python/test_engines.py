@@ -136,7 +136,7 @@ class Requests(Mocked):
             with self.complete(stream=True, max_tokens=8000) as stream:
                 next(stream)
             until(lambda: self.agent.logged("abort"))
-            for field, value in (("bad_words", ["w5"]), ("echo", True)):
+            for field, value in [("bad_words", ["w5"])] + [("echo", True)] * (kind != "vllm"):
                 with self.assertRaises(openai.BadRequestError) as refusal:
                     self.complete(logprobs=1, **{field: value})
                 self.assertEqual(refusal.exception.param, field)
