@@ -9,7 +9,7 @@
 
 # Those before `tests` compile nothing, and run beside its build.
 DEFAULT_SUITES=(units lint alerts dependencies workflows translations runner tests clippy cuda manual guides chaos)
-LONG_SUITES=(slow long-guides clients simulation fuzz memory llama open-webui engines objects playbooks operators sites upgrade install bare-metal containers kubernetes gpu cuda-release gpu-servers)
+LONG_SUITES=(slow long-guides clients simulation fuzz memory llama open-webui engines objects playbooks operators alert-faults sites upgrade install bare-metal containers kubernetes gpu cuda-release gpu-servers)
 # These need more of the internet than the package registries.
 ONLINE_SUITES=(advisories)
 # These need neither crates nor room for a build.
@@ -133,7 +133,6 @@ suite_alerts() {
         promtool=$scratch/prometheus/usr/bin/promtool
     fi
     "$promtool" check rules ansible/roles/monitoring/files/alerts.yml || missed
-    "$promtool" test rules tests/deploy/alerts.yml || missed
 }
 
 suite_chaos() {
@@ -311,6 +310,16 @@ suite_operators() {
     # A thousand agents and ten thousand keys take minutes.
     [ -z "$long" ] || IZAR=$programs/izar ACCEPTANCE=$PWD/target/debug/acceptance \
         counted tests/deploy/operators/run large.test_console
+}
+
+suite_alert_faults() {
+    need redis-server redis-server
+    need softhsm2-util softhsm2
+    need openssl openssl
+    need_programs
+    step "alert-faults"
+    command -v prometheus >/dev/null || update_packages
+    IZAR=$programs/izar counted tests/alerts/run
 }
 
 suite_sites() {

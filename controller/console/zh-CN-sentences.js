@@ -117,6 +117,17 @@ export const SENTENCES = {
   "the draft model has more than half the size of the model, so answers will hardly be faster; use a smaller one, or --draft ngram":
     "草稿模型超过主模型的一半大小，几乎无法提速。请换用更小的，或使用 --draft ngram",
   "cannot notify {0}: {1}": "无法向 {0} 发送告警通知：{*1}",
+  "failures in a row: {0}": "已连续发生 {0} 次故障",
+  "guard {0} gives no verdict: {1}": "护栏服务 {0} 未返回审核结果：{*1}",
+  "it is not in this controller's settings": "此控制器未配置该服务",
+  "its reply is not JSON": "响应不是 JSON",
+  "Redis is unavailable: {0}": "Redis 不可用：{*0}",
+  "cannot send audit records to {0}: {1}": "无法向 {0} 发送审计记录：{*1}",
+  "cannot fetch the OIDC provider's keys: {0}": "无法获取 OIDC 身份提供方的公钥：{*0}",
+  "cannot export traces ({0}); check the collector and traces.url, which usually ends in /v1/traces":
+    "无法导出链路追踪数据（{*0}）。请检查采集器和 traces.url，该地址通常以 /v1/traces 结尾",
+  "by the clocks, stored data has passed its retention; see: izar clock":
+    "按时钟计算，已有数据超过保留期，详见 izar clock",
   "the server is too slow; check its load": "服务器响应过慢，请检查其负载",
   "{0} cannot be evaluated for {1}: {2}": "无法对 {1} 评估告警规则 {0}：{*2}",
   "{0} cannot be evaluated for {1} and {2} more: {3}": "无法对 {1} 及另外 {2} 个对象评估告警规则 {0}：{*3}",

@@ -1,7 +1,5 @@
 """Accidents of single controllers: an old copy of the data directory, lag, a wrong secret, and a small disk."""
 
-import contextlib
-import ctypes
 import json
 import os
 import secrets
@@ -10,7 +8,6 @@ import signal
 import subprocess
 import unittest
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 from changing import CHAT, Changing
 from testbed import ROOT, TIMEOUT_S, Failure
@@ -19,7 +16,6 @@ ALL = C1, C2, C3 = "a-c1", "a-c2", "a-c3"
 AGENT = "a-agent"
 NOTICE = "rolled back to an old copy"
 TURN = {"model": "echo", "input": "hi", "max_output_tokens": 16}
-PTRACE_ATTACH, PTRACE_DETACH, WAIT_FOR_THREADS = 16, 17, 0x40000000
 
 
 class Site(unittest.TestCase):
@@ -177,19 +173,6 @@ class OldCopies(Site):
 
 
 class Readiness(Site):
-    @contextlib.contextmanager
-    def hanging_disk(self, node):
-        """Holds the thread that writes a controller's log."""
-        threads = Path(f"/proc/{self.bed.daemons[node].pid}/task").iterdir()
-        thread = next(int(one.name) for one in threads if (one / "comm").read_text() == "raft-log\n")
-        ptrace = ctypes.CDLL(None).ptrace
-        self.assertEqual(ptrace(PTRACE_ATTACH, thread, None, None), 0)
-        os.waitpid(thread, WAIT_FOR_THREADS)
-        try:
-            yield
-        finally:
-            ptrace(PTRACE_DETACH, thread, None, None)
-
     def wait_until_unready(self, node, words):
         self.bed.until(words, lambda: words in self.readyz(node).text)
         self.assertEqual(self.readyz(node).status_code, 503)
@@ -201,13 +184,13 @@ class Readiness(Site):
         one, other = set(ALL) - {leader}
         self.bed.izar("projects set triage --available true")
         leaked = self.bed.admin("keys create --project triage", one)
-        with self.hanging_disk(one):
+        with self.bed.hanging_disk(one):
             self.assertTrue(self.chat(leader).is_success)
             self.bed.izar(f"keys revoke {leaked['id']}", leader)
             self.assertEqual(self.bed.request(leaked["key"], "GET /v1/models", node=one).status_code, 503)
             self.wait_until_unready(one, "behind the leader")
             self.assertTrue(self.readyz(leader).is_success)
-            with self.hanging_disk(other):
+            with self.bed.hanging_disk(other):
                 self.assertEqual(self.chat(leader).status_code, 503)
                 self.wait_until_unready(leader, "proposals time out")
         self.bed.until("readiness", lambda: all(self.readyz(node).is_success for node in ALL))

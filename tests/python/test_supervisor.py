@@ -136,6 +136,8 @@ class Neighbours(unittest.TestCase):
         fixture = unpack(bed, "0.2.0")
         (token,) = (bed.folder / "tokens").iterdir()
         removed = token.rename(bed.folder / "removed")
+        with (bed.folder / "b-c1.toml").open("a") as config:
+            config.write("alerts.rules.IzarKmsFails.for_s = 0\n")
         bed.start("b-c1")
         bed.wait_for_quorum("b-c1")
         bed.request(fixture.keys["desk"], f"GET /v1/responses/{fixture.ids['enveloped response']}", node="b-c1")

@@ -1,11 +1,16 @@
 """Real sites whose controllers come and go, and clients that keep asking meanwhile."""
 
+import contextlib
+import ctypes
 import itertools
+import os
 import signal
 import threading
 import time
 import uuid
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import httpx
@@ -21,6 +26,7 @@ raft.election_ticks = 50
 """
 ISSUE = "pki issue --cluster fixture --host 127.0.0.1 --out tls"
 CHAT = {"model": "echo", "messages": [{"role": "user", "content": "hello"}], "max_tokens": 8}
+PTRACE_ATTACH, PTRACE_DETACH, WAIT_FOR_THREADS = 16, 17, 0x40000000
 
 
 class Changing(Testbed):
@@ -70,6 +76,19 @@ class Changing(Testbed):
 
     def kill(self, *nodes: str) -> None:
         self.stop(*nodes, how=signal.SIGKILL)
+
+    @contextlib.contextmanager
+    def hanging_disk(self, node: str) -> Iterator[None]:
+        """Holds the thread that writes a controller's log."""
+        threads = Path(f"/proc/{self.daemons[node].pid}/task").iterdir()
+        thread = next(int(one.name) for one in threads if (one / "comm").read_text() == "raft-log\n")
+        ptrace = ctypes.CDLL(None).ptrace
+        assert ptrace(PTRACE_ATTACH, thread, None, None) == 0
+        os.waitpid(thread, WAIT_FOR_THREADS)
+        try:
+            yield
+        finally:
+            ptrace(PTRACE_DETACH, thread, None, None)
 
     def log(self, node: str) -> str:
         return (self.folder / f"{node}.log").read_text()
