@@ -78,7 +78,15 @@ impl Daemon {
         let exe = std::env::current_exe().context("find this program's own file")?;
 
         // Monitor the GPUs, and run workers within the limits that their health sets.
-        let gpus = Gpus::start(config.gpu.clone(), &config.data_dir);
+        let attached_cards = config
+            .engines
+            .values()
+            .flat_map(|engine| engine.cards.clone());
+        let gpus = Gpus::start(
+            config.gpu.clone(),
+            attached_cards.collect(),
+            &config.data_dir,
+        );
         let options = Options {
             exe: exe.clone(),
             threads: config.engine.threads,

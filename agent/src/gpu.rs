@@ -23,9 +23,6 @@ use izar_common::events;
 use izar_common::health::Generation;
 use izar_common::health::gpu::{Health, Hold, Mode, State};
 use izar_common::tasks;
-use nix::errno::Errno;
-use nix::sys::signal::kill;
-use nix::unistd::Pid;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::sync::watch;
@@ -38,6 +35,7 @@ pub mod kernel;
 pub mod life;
 pub mod limits;
 mod nvml;
+mod owners;
 mod repair;
 pub mod verdict;
 pub mod xid;
@@ -127,6 +125,8 @@ pub struct Gpus {
 struct Inner {
     judge: Mutex<Judge>,
     guards: Guards,
+    /// Those of attached engines, whose processes cannot be told from strangers.
+    attached_cards: BTreeSet<u32>,
     begun: Instant,
     health: watch::Sender<Arc<Health>>,
     /// The child process that reads the journal, while it runs.
@@ -141,7 +141,7 @@ struct Inner {
 
 impl Gpus {
     /// Starts the monitoring threads. The position in the kernel's log is saved in `data_dir`.
-    pub fn start(settings: Settings, data_dir: &Path) -> Self {
+    pub fn start(settings: Settings, attached_cards: BTreeSet<u32>, data_dir: &Path) -> Self {
         let boot = std::fs::read_to_string(BOOT_ID)
             .map(|id| id.trim().to_owned())
             .unwrap_or_default();
@@ -157,6 +157,7 @@ impl Gpus {
         let inner = Arc::new(Inner {
             judge: Mutex::new(judge),
             guards: settings.guards,
+            attached_cards,
             begun: Instant::now(),
             health,
             follower: Mutex::default(),
@@ -408,7 +409,8 @@ fn start_others(inner: &Arc<Inner>, settings: &Settings) {
 /// Reads every GPU once.
 fn read_once(inner: &Inner, library: &mut nvml::Library, visible: Option<&str>) {
     call_begins(inner);
-    let readings = library.read(is_ours);
+    let readings =
+        library.read(|card, pid| inner.attached_cards.contains(&card) || owners::is_ours(pid));
     inner.judge(|judge, now, wall| {
         judge.call_returns(now);
         // A reading from before the doors closed is outdated.
@@ -439,33 +441,6 @@ fn read_once(inner: &Inner, library: &mut nvml::Library, visible: Option<&str>) 
             }
         }
     });
-}
-
-/// Returns whether a process that uses a GPU belongs to this agent. Unknown processes count as
-/// ours: process ids from another container mean nothing here.
-fn is_ours(pid: u32) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok();
-    // If /proc hides other users' processes, a refused signal proves that the process exists and is
-    // not ours. Signal `None` only checks the permission.
-    let denied = || {
-        let pid = i32::try_from(pid)
-            .ok()
-            .filter(|pid| *pid > 0)
-            .map(Pid::from_raw);
-        pid.is_some_and(|pid| kill(pid, None) == Err(Errno::EPERM))
-    };
-    belongs(pid, stat.as_deref(), denied, std::process::id())
-}
-
-/// The decision of [`is_ours`], from the process's line in `/proc` and whether signalling it is
-/// denied.
-fn belongs(pid: u32, stat: Option<&str>, denied: impl FnOnce() -> bool, agent: u32) -> bool {
-    let Some(stat) = stat else { return !denied() };
-    // `pid (name) state parent …`; the name may itself contain parentheses.
-    let parent = stat
-        .rsplit_once(')')
-        .and_then(|(_, rest)| rest.split_whitespace().nth(1)?.parse::<u32>().ok());
-    pid == agent || parent == Some(agent)
 }
 
 /// The thread that waits for Xids. It opens NVML for itself, because the reader's calls may hang.
@@ -560,23 +535,5 @@ mod tests {
         bell.wait(Duration::from_secs(3_600));
         assert!(!*bell.rung.lock().unwrap());
         bell.wait(Duration::from_millis(1));
-    }
-
-    #[test]
-    fn children_and_unknown_processes_are_ours() {
-        let check = |stat: Option<&str>, denied: bool| belongs(9, stat, || denied, 7);
-        assert!(check(Some("9 (izar-agent) S 7 9 9"), false));
-        assert!(
-            check(Some("9 (a) b) S 7 9 9"), false),
-            "a name may contain parentheses"
-        );
-        assert!(!check(Some("9 (python) S 8 9 9"), false));
-        assert!(
-            !check(None, true),
-            "/proc hides it, so it is another user's"
-        );
-        assert!(check(None, false), "there is no such process here");
-        assert!(belongs(7, Some("7 (izar-agent) S 1 7 7"), || false, 7));
-        assert!(is_ours(std::process::id()));
     }
 }

@@ -18,6 +18,11 @@ pub fn is_stopped(pid: u32) -> bool {
     state_and_parent(pid).is_some_and(|(state, _)| state == 'T')
 }
 
+/// Returns `None` if `/proc` does not show the process.
+pub fn parent(pid: u32) -> Option<u32> {
+    state_and_parent(pid).map(|(_, parent)| parent)
+}
+
 /// Returns when no descendant is left, and so the cards are free. Blocks.
 pub(crate) fn end_all() {
     let deadline = Instant::now() + GRACE;
@@ -43,14 +48,14 @@ fn children() -> impl Iterator<Item = Pid> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     entries
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .filter(|pid| {
-            state_and_parent(*pid).is_some_and(|(_, parent)| parent == std::process::id())
-        })
+        .filter(|pid| parent(*pid) == Some(std::process::id()))
         .map(|pid| Pid::from_raw(pid as i32))
 }
 
 fn state_and_parent(pid: u32) -> Option<(char, u32)> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let stat = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
+    // The kernel may cut a name within a character.
+    let stat = String::from_utf8_lossy(&stat);
     // They follow the program's name, which is in parentheses and may itself contain some.
     let mut fields = stat.rsplit_once(") ")?.1.split(' ');
     Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))

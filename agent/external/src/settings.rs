@@ -36,6 +36,10 @@ pub struct Settings {
     pub api_key_file: Option<PathBuf>,
     /// With `url`: that server's name for the model. Default: the first that it lists.
     pub model: Option<String>,
+    /// With `url`: that server's cards, as `nvidia-smi` numbers them, from 0 to 63. No process on them counts
+    /// as an intruder. Default: none.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub cards: BTreeSet<u32>,
     /// This server's address on the network between the servers of one replica. `--nodes` needs it.
     pub address: Option<IpAddr>,
     /// The first port on that address; each replica takes 16. 1,024 to 60,000. Default 29,500.
@@ -45,6 +49,8 @@ pub struct Settings {
     pub hang_timeout_s: Option<u32>,
 }
 
+/// The most cards of a server.
+const CARDS: u32 = 64;
 const PORT: u16 = 29_500;
 pub(crate) const HANG_TIMEOUT_S: u32 = 120;
 
@@ -74,7 +80,16 @@ impl Settings {
                 self.api_key_file.is_none() && self.model.is_none(),
                 "command: api_key_file and model belong to a url"
             );
+            ensure!(
+                self.cards.is_empty(),
+                "cards: they belong to a url; Izar chooses the cards of an engine that it starts"
+            );
         }
+        ensure!(
+            self.cards.iter().all(|card| *card < CARDS),
+            "cards: use 0 to {}",
+            CARDS - 1
+        );
         for option in self.options.iter().flatten() {
             let is_word = option
                 .chars()

@@ -150,8 +150,8 @@ impl Library {
         }
     }
 
-    /// Reads every GPU once. `ours` tells whether a process belongs to this agent.
-    pub fn read(&mut self, ours: impl Fn(u32) -> bool) -> Result<Vec<(Who, Reading)>, String> {
+    /// Reads every GPU once. `ours` takes a GPU's index and a process, and tells whether that may use it.
+    pub fn read(&mut self, ours: impl Fn(u32, u32) -> bool) -> Result<Vec<(Who, Reading)>, String> {
         let count = self.has("count the GPUs", self.nvml.device_count())?;
         let count = count.map_err(|error| format!("count the GPUs: {error}"))?;
         self.known.resize(count as usize, None);
@@ -166,7 +166,7 @@ impl Library {
                         self.known[index as usize] = who.or(self.known[index as usize].take());
                     }
                     if let Some(who) = &self.known[index as usize] {
-                        all.push((who.clone(), read(&device, &ours)));
+                        all.push((who.clone(), read(&device, &|pid| ours(index, pid))));
                     }
                 }
                 // A GPU that was never seen is not reported as lost; `gpu.expected` detects that it

@@ -89,7 +89,7 @@ impl Agent {
         let sources = Sources::default();
         let workers = Workers::start(options, store, sources.clone());
         let facts = Facts::of_this_machine(Default::default());
-        let gpus = Gpus::start(Default::default(), dir);
+        let gpus = Gpus::start(Default::default(), Default::default(), dir);
         let link = Link::start(
             endpoint.clone(),
             izar_common::controllers::Known::open(controllers, dir.join("controllers.json")),
