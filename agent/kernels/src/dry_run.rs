@@ -1,26 +1,27 @@
 //! A dry run, in which simulated cards keep their accounts and compute nothing; see `tests/gpu/full_size.py`.
 //!
 //! Everything is allocated, compiled and launched as usual, checks included. But weights are neither
-//! converted nor copied, and wrong numbers fail no check. Only a build for tests can begin one.
+//! converted nor copied, and neither are the rows of n-gram tables. Wrong numbers fail no check.
+//! Only a build for tests can begin one.
 
-#[cfg(feature = "wgpu-tests")]
+#[cfg(feature = "cuda-tests")]
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-#[cfg(feature = "wgpu-tests")]
+#[cfg(feature = "cuda-tests")]
 static IS_ON: AtomicBool = AtomicBool::new(false);
 
 /// Makes the rest of this process a dry run.
-#[cfg(feature = "wgpu-tests")]
+#[cfg(feature = "cuda-tests")]
 pub fn begin() {
     IS_ON.store(true, Relaxed);
 }
 
 #[inline]
 pub fn is_on() -> bool {
-    #[cfg(feature = "wgpu-tests")]
+    #[cfg(feature = "cuda-tests")]
     return IS_ON.load(Relaxed);
-    #[cfg(not(feature = "wgpu-tests"))]
+    #[cfg(not(feature = "cuda-tests"))]
     false
 }
 

@@ -23,7 +23,7 @@ const PANIC_CHARS: usize = 240;
 /// Whether a card of this process has stopped using its tensor cores.
 pub(super) static HAS_FALLEN_BACK: AtomicBool = AtomicBool::new(false);
 /// For a simulated card that only counts, and computes no true results.
-#[cfg(feature = "wgpu-tests")]
+#[cfg(feature = "cuda-tests")]
 pub static TRUSTS_ALL: AtomicBool = AtomicBool::new(false);
 
 /// A kernel with its sizes. Those with a cache name its type, and the slots in a run of its keys.
@@ -105,7 +105,7 @@ impl Card {
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
         };
-        #[cfg(feature = "wgpu-tests")]
+        #[cfg(feature = "cuda-tests")]
         if TRUSTS_ALL.load(Relaxed) {
             return Ok(());
         }

@@ -9,6 +9,10 @@ use izar_common::chat::Token;
 use super::cache::Keys;
 use super::card::{Buffer, Card};
 use super::step::bucket;
+use crate::dry_run;
+
+/// A dry run does not copy larger inputs. Only the rows of n-gram tables make them so large.
+const DRY_WORDS: usize = 4 << 20;
 
 /// Parts begin at multiples of this many words, as Vulkan demands.
 const ALIGNMENT: usize = 64;
@@ -71,11 +75,13 @@ impl Table {
 impl Inputs {
     /// Copies the step to a card, without waiting.
     pub fn stage(&self, card: &Card) -> Staged {
-        let words = self.words();
         let most = |table: &Table| table.rows.iter().map(|row| row[0]).max().unwrap_or(0);
-        let staged = self.divide(card, card.growing(words.len()), most);
-        card.client
-            .write(&staged.all.handle, Bytes::from_elems(words));
+        let lists: usize = self.tables.iter().map(|table| table.lists.len()).sum();
+        let words = self.layout().1 + lists;
+        let staged = self.divide(card, card.growing(words), most);
+        if !dry_run::is_on() || words <= DRY_WORDS {
+            self.refill(card, &staged);
+        }
         staged
     }
 

@@ -8,9 +8,9 @@
 use izar_common::image::is_placeholder;
 use izar_formats::model::config::Engram;
 use izar_formats::model::weights::Stored;
-use izar_kernels::Linear;
 use izar_kernels::cpu::pool;
 use izar_kernels::host::streams::remember;
+use izar_kernels::{Linear, dry_run};
 
 use super::Step;
 use super::vector::Vector;
@@ -100,6 +100,9 @@ impl Memory {
                 rows.extend(own.map(|row| is_text.then_some(row)));
             }
         }
+        if dry_run::is_on() {
+            return Lookup { memory: self, rows };
+        }
         for (table, rows) in self.tables.iter().zip(&rows) {
             rows.iter()
                 .flatten()
@@ -141,6 +144,9 @@ impl Lookup<'_> {
         let index = shape.tables.iter().position(|table| table.layer == layer)?;
         let (table, wanted) = (&tables[index], &self.rows[index]);
         let mut read = vec![0.0; wanted.len() * shape.dim];
+        if dry_run::is_on() {
+            return Some((table, read));
+        }
         pool::chunks(&mut read, shape.dim, |at, row| {
             // Zeros are projected to zeros, which leave the streams as they are.
             let Some(wanted) = wanted[at] else { return };
