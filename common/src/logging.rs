@@ -16,6 +16,7 @@ use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fmt::{Display, Write as _};
 use std::io::{self, Write as _};
 use std::panic::PanicHookInfo;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -56,6 +57,7 @@ pub const JOURNAL_VARIABLE: &str = "IZAR_LOG_TO_JOURNAL";
 /// How long a process that ends or panics waits for its last records to be written.
 const FLUSH_WITHIN: Duration = Duration::from_secs(1);
 
+static WATCHER: OnceLock<fn(&Record<'_>)> = OnceLock::new();
 static QUEUE: Queue<Entry> = Queue::new();
 /// Whether standard error goes through the queue, as the journal's records always do.
 static QUEUES_STDERR: AtomicBool = AtomicBool::new(false);
@@ -120,6 +122,14 @@ pub fn init(level: Option<&str>) {
     }
 }
 
+/// Shows `watcher` every warning and error, whatever the log's level, because a library may report a failure
+/// in no other way. A process that has not called [`init`] stays silent. Only the first watcher counts.
+pub fn watch(watcher: fn(&Record<'_>)) {
+    WATCHER.get_or_init(|| watcher);
+    init(Some("off"));
+    log::set_max_level(log::max_level().max(LevelFilter::Warn));
+}
+
 /// Writes a line that is no record to [`Stderr`].
 pub fn print(text: impl Display) {
     let _ = Stderr.write_all(format!("{text}\n").as_bytes());
@@ -159,6 +169,11 @@ impl Log for Logger {
     }
 
     fn log(&self, record: &Record<'_>) {
+        if record.level() <= Level::Warn
+            && let Some(watcher) = WATCHER.get()
+        {
+            watcher(record);
+        }
         if !self.enabled(record.metadata()) {
             return;
         }

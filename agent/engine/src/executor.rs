@@ -17,7 +17,7 @@ use std::time::Instant;
 use izar_common::chat::Token;
 use izar_kernels::cpu::cores;
 use izar_kernels::cpu::pool::{self, Threads};
-use izar_kernels::cuda::panic_message;
+use izar_kernels::cuda::{panic_message, refusals};
 use izar_kernels::dry_run;
 use izar_models::{Error, Loaded};
 
@@ -187,11 +187,12 @@ fn work<S: Send, F: Send, R: Send, C: FnMut(S, &AtomicBool) -> Option<R> + Send>
         .use_current_thread()
         .build()
         .map_err(|error| Outcome::Unloadable(error.to_string()))?;
-    let loaded = guarded(|| pool.install(load));
+    let loaded = caught(|| pool.install(load));
     let loaded =
         loaded.map_err(|panic| Outcome::Unloadable(format!("loading panicked: {panic}")))?;
     let (mut compute, facts) =
         loaded.map_err(|error| Outcome::Unloadable(format!("{:#}", anyhow::Error::new(error))))?;
+    refusals::check().map_err(|error| Outcome::Unloadable(error.to_string()))?;
     say(Outcome::Loaded(facts));
     while let Ok(step) = steps.recv() {
         let begun = Instant::now();
@@ -209,8 +210,14 @@ fn work<S: Send, F: Send, R: Send, C: FnMut(S, &AtomicBool) -> Option<R> + Send>
     Ok(())
 }
 
-/// Runs a closure and turns a panic into its message.
+/// Runs a closure and turns a panic, or work that a card has refused, into its message.
 pub(super) fn guarded<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+    let result = caught(run)?;
+    refusals::check().map_err(|error| error.to_string())?;
+    Ok(result)
+}
+
+fn caught<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     // Unwind safety: only the model may be left half changed, and it is dropped after a panic.
     catch_unwind(AssertUnwindSafe(run)).map_err(|panic| panic_message(panic.as_ref()))
 }

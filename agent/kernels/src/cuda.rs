@@ -56,6 +56,7 @@ mod product_check;
 mod radix;
 #[cfg(feature = "gpu")]
 mod recurrent;
+pub mod refusals;
 #[cfg(feature = "gpu")]
 mod ring;
 #[cfg(feature = "gpu")]
@@ -176,6 +177,8 @@ pub enum Error {
         "device {0}: a known sum over NCCL failed: {1}; set NCCL_DEBUG=WARN to see NCCL's reasons"
     )]
     Sum(Device, String),
+    #[error("a card's driver has refused some work: {0}; look at `nvidia-smi` and the kernel log")]
+    Refused(String),
     #[error("device {device}: {name} {lacks}")]
     Unsuited {
         device: Device,
@@ -291,14 +294,17 @@ pub fn save_kernels() {
     compiled::save();
 }
 
-/// Computes a step, and returns the error of a kernel that fails its check on the way.
+/// Computes a step, and returns the error of a kernel that is refused or fails its check on the way.
 pub fn checked<T>(step: impl FnOnce() -> T) -> Result<T, Error> {
+    // A fall-back in this step must not excuse what came before it.
+    refusals::check()?;
     let result = catch_unwind(AssertUnwindSafe(step));
-    result.map_err(|panic| {
+    let result = result.map_err(|panic| {
         *panic
-            .downcast()
+            .downcast::<Error>()
             .unwrap_or_else(|other| resume_unwind(other))
-    })
+    })?;
+    refusals::check().map(|()| result)
 }
 
 /// The message of a panic, which is how the faults of a device appear.

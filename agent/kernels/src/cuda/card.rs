@@ -289,6 +289,7 @@ pub fn configure(is_split: bool) {
 
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
+        super::refusals::watch();
         let mut config = CubeClRuntimeConfig::default();
         config.streaming.policy = StreamPolicy::Single;
         if is_split {

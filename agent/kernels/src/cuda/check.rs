@@ -87,6 +87,7 @@ impl Card {
 
     /// Reports that `what` is no longer used.
     pub(super) fn fall_back(&self, what: &str, why: &str) {
+        super::refusals::forget();
         startup::report(Event::FellBack(format!(
             "{}: {what}, because {why}",
             self.name
@@ -162,16 +163,21 @@ pub fn attempt<T>(run: impl FnOnce() -> T) -> Result<T, String> {
         if let Some(Error::Wrong { what, why, .. }) = panic.downcast_ref() {
             return format!("{what}: {why}");
         }
-        // Nested errors have their line breaks escaped.
-        let message = super::panic_message(panic.as_ref()).replace("\\n", " ");
-        // CubeCL names the root cause last.
-        let cause = message.rsplit("Caused by:").next().unwrap_or_default();
-        let words = cause
-            .split_whitespace()
-            .take_while(|word| !["Backtrace:", "[Source]"].contains(word));
-        let words: Vec<_> = words.collect();
-        words.join(" ").chars().take(PANIC_CHARS).collect()
+        root_cause(&super::panic_message(panic.as_ref()))
     })
+}
+
+/// Shortens one of CubeCL's errors.
+pub(super) fn root_cause(message: &str) -> String {
+    // Nested errors have their line breaks escaped.
+    let message = message.replace("\\n", " ");
+    // CubeCL names the root cause last.
+    let cause = message.rsplit("Caused by:").next().unwrap_or_default();
+    let words = cause
+        .split_whitespace()
+        .take_while(|word| !["Backtrace:", "[Source]"].contains(word));
+    let words: Vec<_> = words.collect();
+    words.join(" ").chars().take(PANIC_CHARS).collect()
 }
 
 /// Catches a panic without printing it, because that would look like a crash.
