@@ -32,7 +32,11 @@ struct Steps {
     blocks: usize,
 }
 
-fn main() -> Result<()> {
+fn main() {
+    cuda::exit::after(run)
+}
+
+fn run() -> Result<()> {
     match &std::env::args().skip(1).collect::<Vec<_>>()[..] {
         [folder] => {
             let text = std::fs::read(Path::new(folder).join("config.json"))?;

@@ -29,8 +29,12 @@ struct Run {
     prompts: u64,
 }
 
-fn main() -> Result<()> {
+fn main() {
     cuda::set_environment();
+    cuda::exit::after(run)
+}
+
+fn run() -> Result<()> {
     let arguments: Vec<_> = std::env::args().skip(1).collect();
     let [folder, quant, cards, max_batch, only @ ..] = &arguments[..] else {
         bail!("usage: full_size FOLDER QUANT CARDS MAX_BATCH [prompts]");
@@ -47,7 +51,7 @@ fn main() -> Result<()> {
     startup::listen(|event| {
         if let Event::FellBack(reason) | Event::Failed(reason) = event {
             eprintln!("{reason}");
-            std::process::exit(1);
+            cuda::exit::now(1);
         }
     });
 

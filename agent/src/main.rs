@@ -7,7 +7,6 @@ use std::io::Read;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{Parser, Subcommand};
@@ -89,18 +88,10 @@ enum Command {
     Bench(izar_agent::bench::Command),
 }
 
-fn main() -> ExitCode {
+fn main() {
     secrecy::no_core_files();
     izar_kernels::cuda::set_environment();
-    let status = match run(Arguments::parse()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            logging::print(format_args!("izar-agent: {error:#}"));
-            ExitCode::FAILURE
-        }
-    };
-    log::logger().flush();
-    status
+    izar_kernels::cuda::exit::after(|| run(Arguments::parse()))
 }
 
 fn run(mut arguments: Arguments) -> anyhow::Result<()> {

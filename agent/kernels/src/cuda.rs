@@ -34,6 +34,7 @@ mod compiled;
 mod driver;
 #[cfg(feature = "gpu")]
 mod encoder;
+pub mod exit;
 #[cfg(feature = "gpu")]
 mod experts;
 #[cfg(feature = "gpu")]

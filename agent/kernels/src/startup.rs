@@ -109,7 +109,7 @@ pub fn report(event: Event) {
         (None, Event::FellBack(reason)) => eprintln!("izar-agent: {reason}"),
         (None, Event::Failed(reason)) => {
             eprintln!("izar-agent: {reason}");
-            std::process::exit(1);
+            crate::cuda::exit::now(1);
         }
     }
 }

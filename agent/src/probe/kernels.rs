@@ -154,7 +154,7 @@ fn print_event(event: Event) {
         Event::Failed(reason) => {
             print_failure(&reason);
             print("result", REFUSAL);
-            std::process::exit(1);
+            cuda::exit::now(1);
         }
     }
 }
@@ -167,6 +167,6 @@ fn print_failure(reason: &str) {
 fn print(label: &str, text: &str) {
     if let Err(error) = writeln!(std::io::stdout(), "{label:>9}  {text}") {
         eprintln!("izar-agent: write the report: {error}");
-        std::process::exit(1);
+        cuda::exit::now(1);
     }
 }

@@ -44,7 +44,7 @@ fn every_pair_of_options_agrees_with_the_reference() {
         Event::FellBack(reason) => EVENTS.lock().unwrap().push(reason),
         Event::Failed(reason) => {
             eprintln!("{reason}");
-            std::process::exit(1)
+            izar_kernels::cuda::exit::now(1)
         }
         _ => {}
     });
