@@ -15,6 +15,7 @@ mod penalties;
 
 use std::cell::RefCell;
 use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use izar_common::chat::{Job, JobEvent, Logprobs, Sampling, Token};
 use izar_kernels::cpu::sampler::{self as row, Scratch, Shape};
@@ -67,8 +68,15 @@ impl From<Failure> for JobEvent {
 }
 
 impl Failure {
-    /// The model or its device produced no valid logits.
+    /// The model or its device produced no valid logits. The operator must act, so this is also logged, ever
+    /// more rarely.
     pub fn no_number() -> Self {
+        static COUNT: AtomicU64 = AtomicU64::new(0);
+        let count = COUNT.fetch_add(1, Relaxed) + 1;
+        if count.is_power_of_two() {
+            log::error!(count; "the model produced no valid number; deploy it with --cache-type f32 (bf16 on a card), \
+                or with a wider --quant");
+        }
         Self {
             reason: "the model produced no valid number".into(),
             retryable: true,

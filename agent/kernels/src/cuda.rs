@@ -170,11 +170,6 @@ pub enum Error {
         why: String,
     },
     #[error(
-        "device {0}: the model's logits are not finite: check its files, or try --cache-type bf16 and another --quant \
-         than f16"
-    )]
-    NotFinite(Device),
-    #[error(
         "device {0}: a known sum over NCCL failed: {1}; set NCCL_DEBUG=WARN to see NCCL's reasons"
     )]
     Sum(Device, String),

@@ -79,9 +79,11 @@ impl Encoder {
             Device::Cuda(_) | Device::AnyCuda => vec![2, 4, 8, 32, 128, CHUNK],
         };
         sizes.retain(|rows| *rows <= options.max_context);
+        // With weights in f32, an encoder keeps its keys in f32 too.
+        let remedy = warm_up::remedy(options, None);
         for rows in sizes {
             let action = format!("warming up with a step of size {rows}");
-            warm_up::once(options.device, &action, || {
+            warm_up::once(options.device, remedy, &action, || {
                 encoder.embed(&[&vec![0; rows]]).concat()
             })?;
         }

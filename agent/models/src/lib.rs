@@ -332,6 +332,8 @@ pub enum Error {
     Options(String),
     #[error("device {device}: {reason}")]
     Memory { device: Device, reason: String },
+    #[error("the model's results are not finite, so it cannot answer: {0}")]
+    NotFinite(&'static str),
     #[error("draft model {0}")]
     Draft(String, #[source] Box<Error>),
     #[error("split: {0}")]

@@ -105,12 +105,11 @@ impl Whisper {
                 .map_err(Error::Device)?;
         }
         let whisper = Self::read(ops, shape, speech, source, options)?;
-        if whisper.ops.has_card() {
-            warm_up::once(options.device, "warming up with silence", || {
-                let x = whisper.decode(whisper.speech.start, 0, &mut whisper.listen(&[]));
-                values(whisper.words.forward(x))
-            })?;
-        }
+        let remedy = warm_up::remedy(options, None);
+        warm_up::once(options.device, remedy, "warming up with silence", || {
+            let x = whisper.decode(whisper.speech.start, 0, &mut whisper.listen(&[]));
+            values(whisper.words.forward(x))
+        })?;
         Ok(whisper)
     }
 
