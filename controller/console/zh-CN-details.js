@@ -85,6 +85,17 @@ export const DETAILS = {
   "loading the model": "正在加载模型",
   "the model was not loaded within {0} s": "模型未能在 {0} 秒内加载完成",
   "the model cannot be loaded: {0}": "无法加载模型：{*0}",
+  "the model's results are not finite, so it cannot answer: {0}": "模型的计算结果不是有限数值，无法回答：{*0}",
+  "deploy it with --cache-type bf16, and if that is not enough, with --quant native or f32":
+    "请用 --cache-type bf16 部署，如仍不行，再加 --quant native 或 f32",
+  "deploy it with --cache-type f32, and if that is not enough, with --quant f32":
+    "请用 --cache-type f32 部署，如仍不行，再加 --quant f32",
+  "deploy it with --quant native or f32": "请用 --quant native 或 f32 部署",
+  "deploy it with --quant f32": "请用 --quant f32 部署",
+  "no format has a wider range, so check its files": "已没有范围更大的格式，请检查模型文件",
+  "warning: {0}": "警告：{*0}",
+  "rounding to {0} changes the results of {1} by about {2}%: deploy with --quant {3}":
+    "舍入为 {0} 后，{1} 的结果偏差约 {2}%。请用 --quant {3} 部署",
   "device {0}": "设备 {0}",
   "this izar-agent is built without {0}: build it with `--features izar-agent/{1}`, or deploy with the device cpu":
     "该 izar-agent 不支持 {0}。请用 --features izar-agent/{1} 重新构建，或把设备改为 cpu",

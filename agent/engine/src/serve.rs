@@ -19,8 +19,8 @@ use izar_common::health::Load;
 use izar_common::id::NumericsId;
 use izar_common::tune::Reply;
 use izar_common::wire::pixels::Received;
-use izar_common::wire::worker::{FromWorker, REASON, REPORTS, ToWorker};
-use izar_common::wire::{self, encode};
+use izar_common::wire::worker::{FromWorker, REASON, REPORTS, ToWorker, WARNINGS, Warning};
+use izar_common::wire::{self, Tagged, encode};
 use izar_kernels::ledger::{self, Ledger};
 use izar_kernels::startup::{self, Event};
 
@@ -317,7 +317,7 @@ impl Output {
             }
         }
     }
-    /// Logs an event of a card, and tells an agent that has asked. Fails if the worker must exit.
+    /// Logs an event of the start, and tells an agent that has asked. Fails if the worker must exit.
     fn startup(&mut self, event: Event) -> anyhow::Result<()> {
         let message = match event {
             Event::Began(step) => FromWorker::Starting { step },
@@ -328,6 +328,13 @@ impl Output {
             Event::FellBack(reason) => {
                 log::warn!(reason; "the worker falls back to slower kernels");
                 FromWorker::FellBack { reason }
+            }
+            Event::Warning(reason) => {
+                log::warn!(reason; "the model may answer worse than it should");
+                if std::env::var_os(WARNINGS).is_none() {
+                    return Ok(());
+                }
+                FromWorker::Warning(Tagged(Warning { reason }))
             }
             Event::Failed(reason) => {
                 let reason: String = reason.chars().take(REASON).collect();

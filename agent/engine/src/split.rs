@@ -24,6 +24,7 @@ use izar_common::wire::agent::{Device, EngineOptions};
 use izar_common::wire::{self, Wire};
 use izar_kernels::Logits;
 use izar_kernels::cpu::pool::{self, Threads};
+use izar_kernels::startup::{self, Event};
 use izar_models::group::Group;
 use izar_models::{Batch, CausalLm, Error, Loaded, Options, draft};
 use nix::sys::memfd::{MFdFlags, memfd_create};
@@ -51,6 +52,7 @@ pub struct Load {
 #[derive(Debug, Serialize, Deserialize)]
 enum Message {
     Load { rank: usize, load: Box<Load> },
+    Warning(String),
     Loaded(Result<(), String>),
     Step(Batch),
 }
@@ -123,12 +125,7 @@ impl Load {
         let (group, sockets, children) = self.spawn().map_err(failed)?;
         let loaded = self.part(group)?;
         for socket in &sockets {
-            if let Message::Loaded(Err(reason)) = receive(socket)
-                .context("a process died while loading")
-                .map_err(failed)?
-            {
-                return Err(Error::Split(reason));
-            }
+            until_loaded(socket).map_err(failed)?;
         }
         let sockets = Arc::from(sockets);
         for child in children {
@@ -227,6 +224,13 @@ pub fn run(socket: UnixStream) -> anyhow::Result<()> {
     pool.start_handler(move |index| threads.bind(index))
         .build_global()?;
 
+    let leader = socket.try_clone()?;
+    startup::listen(move |event| {
+        if let Event::Warning(reason) = event {
+            // If the worker has ended, so does this process.
+            let _ = send(&leader, &Message::Warning(reason));
+        }
+    });
     let group = Group::new(rank, load.size(), memory.into(), vec![socket.try_clone()?]);
     let loaded = load.part(group).map_err(anyhow::Error::new);
     send(
@@ -243,6 +247,17 @@ pub fn run(socket: UnixStream) -> anyhow::Result<()> {
         model.forward(&batch);
     }
     Ok(())
+}
+
+/// Waits until a child has loaded its part, and passes its warnings on.
+fn until_loaded(socket: &UnixStream) -> anyhow::Result<()> {
+    loop {
+        match receive(socket).context("a process died while loading")? {
+            Message::Warning(reason) => startup::report(Event::Warning(reason)),
+            Message::Loaded(Err(reason)) => anyhow::bail!(reason),
+            _ => return Ok(()),
+        }
+    }
 }
 
 /// Ends the worker when a child dies, so that an idle group is restarted too. Once the model has dropped

@@ -42,6 +42,8 @@ pub enum Event {
     Ended(String, Duration),
     /// A fast path has failed its check, and a slower one replaces it.
     FellBack(String),
+    /// The model may answer worse than it should. This also happens on a CPU.
+    Warning(String),
     /// Some thread may never return. The listener must end the process.
     Failed(String),
 }
@@ -107,6 +109,7 @@ pub fn report(event: Event) {
         (Some(listener), event) => listener(event),
         (None, Event::Began(_) | Event::Ended(..)) => {}
         (None, Event::FellBack(reason)) => eprintln!("izar-agent: {reason}"),
+        (None, Event::Warning(reason)) => eprintln!("izar-agent: warning: {reason}"),
         (None, Event::Failed(reason)) => {
             eprintln!("izar-agent: {reason}");
             crate::cuda::exit::now(1);

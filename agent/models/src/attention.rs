@@ -273,6 +273,12 @@ impl LatentAttention {
         let (nope, rank, value) = (sizes.nope_dim, sizes.kv_rank, sizes.value_dim);
         let kv_b = loading.rows(&named("kv_b_proj.weight"), &[heads * (nope + value), rank])?;
         let derived = super::format_of(loading.storage.derived());
+        // Keys and values can differ in size by any factor, so each are checked alone.
+        for part in [0..nope * rank, nope * rank..(nope + value) * rank] {
+            let heads = kv_b.chunks_exact((nope + value) * rank);
+            let rows: Vec<_> = heads.map(|head| &head[part.clone()]).collect();
+            loading.check_rounding(&named("kv_b_proj"), derived, &rows.concat(), rank);
+        }
         let (mut absorb, mut expand) = (Vec::with_capacity(heads), Vec::with_capacity(heads));
         for head in kv_b
             .chunks_exact((nope + value) * rank)

@@ -3,7 +3,7 @@
 use izar_formats::model::weights::Source;
 use izar_kernels::{Format, Grouped, LayerNorm, Linear, Ops, Row};
 
-use super::Error;
+use super::{Error, rounding};
 
 /// The context for reading such layers.
 pub struct Reader<'a> {
@@ -47,7 +47,10 @@ impl Reader<'_> {
     ) -> Result<Linear, Error> {
         let (mut weights, mut bias) = (Vec::new(), Vec::new());
         for part in parts {
-            weights.extend(self.read(&format!("{prefix}{part}.weight"), &[outputs, inputs])?);
+            let name = format!("{prefix}{part}");
+            let own = self.read(&format!("{name}.weight"), &[outputs, inputs])?;
+            rounding::check_plain(self.ops, &name, self.format, &own, inputs);
+            weights.extend(own);
             bias.extend(match *part {
                 "k_proj" => vec![0.0; outputs],
                 _ => self.read(&format!("{prefix}{part}.bias"), &[outputs])?,

@@ -1,6 +1,7 @@
 //! The layers of decoders, and how they are read from a checkpoint.
 
 mod blank;
+mod input_sizes;
 mod part;
 
 use std::ops::Range;
@@ -14,7 +15,7 @@ use izar_kernels::{Format, Input, Linear, Mlp, Ops, Plan, Row, Steps, dry_run};
 use izar_sizing::Storage;
 
 use super::group::{Group, scaled};
-use super::{Error, Options};
+use super::{Error, Options, rounding};
 use part::Role;
 
 /// The embedding and the output layer, for this process's part of the vocabulary.
@@ -153,6 +154,18 @@ impl Loading<'_> {
     }
     pub fn vector(&self, name: &str, width: usize) -> Result<Tensor<1>, Error> {
         Ok(self.ops.tensor(self.rows(name, &[width])?, [width]))
+    }
+
+    /// Warns if `format` loses much of the matrix `name`, whose `weights` are `[outputs, inputs]`.
+    pub(crate) fn check_rounding(
+        &self,
+        name: &str,
+        format: Format,
+        weights: &[f32],
+        inputs: usize,
+    ) {
+        let sizes = || self.input_sizes(name, inputs);
+        rounding::check(&self.ops, name, format, weights, inputs, sizes);
     }
 
     /// What runs the model's steps.

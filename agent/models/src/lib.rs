@@ -29,6 +29,7 @@ pub mod layers;
 pub mod memory;
 mod recurrent;
 mod rotary;
+mod rounding;
 mod slots;
 pub mod sparse;
 pub mod state;

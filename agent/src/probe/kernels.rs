@@ -151,6 +151,7 @@ fn print_event(event: Event) {
             FALL_BACKS.fetch_add(1, Relaxed);
             print("SLOWER", &reason);
         }
+        Event::Warning(reason) => print("WARNING", &reason),
         Event::Failed(reason) => {
             print_failure(&reason);
             print("result", REFUSAL);

@@ -23,7 +23,7 @@ use izar_common::prefix::Sketch;
 use izar_common::seal::DataKey;
 use izar_common::vitals::Vital;
 use izar_common::wire::agent::EngineOptions;
-use izar_common::wire::worker::{FromWorker, REPORTS, ToWorker};
+use izar_common::wire::worker::{FromWorker, REPORTS, ToWorker, WARNINGS};
 use izar_common::wire::{Reader, Tagged, Writer, pixels};
 use izar_external::ending::Ending;
 use izar_external::processes::{GRACE, is_stopped, was_signalled};
@@ -68,6 +68,8 @@ pub struct Ready {
     pub numerics: NumericsId,
     /// Why it uses slower kernels, if it does.
     pub fall_backs: Vec<String>,
+    /// The first of its warnings. Its log has the others.
+    pub warning: Option<String>,
 }
 
 /// A running worker process.
@@ -112,7 +114,7 @@ impl Process {
         // By default CUDA numbers cards by speed, and `cuda:0` would not be the card that NVML
         // calls 0.
         command.env("CUDA_DEVICE_ORDER", "PCI_BUS_ID");
-        command.env(REPORTS, "1");
+        command.env(REPORTS, "1").env(WARNINGS, "1");
         command.env(TIMEOUT_VARIABLE, card_timeout.as_secs().to_string());
         command.envs(environment);
         if logging::is_under_journald() {
@@ -204,16 +206,19 @@ impl Process {
 
     async fn until_ready(&mut self, on_step: impl Fn(String)) -> Result<Ready, String> {
         let mut fall_backs = Vec::new();
+        let mut warning = None;
         loop {
             let frame = self.rx.next::<FromWorker>().await;
             let frame = frame.map_err(|error| format!("the worker died while loading: {error}"))?;
             match frame.ok_or("the worker died while loading")? {
                 FromWorker::Starting { step } => on_step(step),
                 FromWorker::FellBack { reason } => fall_backs.push(reason),
+                FromWorker::Warning(next) => warning = warning.or(Some(next.0.reason)),
                 FromWorker::Ready { numerics } => {
                     return Ok(Ready {
                         numerics,
                         fall_backs,
+                        warning,
                     });
                 }
                 FromWorker::Unloadable { reason } => {
@@ -265,7 +270,7 @@ impl Process {
                         return (reason, Some(cause));
                     }
                     Ok(Some(FromWorker::FellBack { reason })) => on_fall_back(reason),
-                    Ok(Some(FromWorker::Starting { .. })) => {}
+                    Ok(Some(FromWorker::Starting { .. } | FromWorker::Warning(_))) => {}
                     Ok(Some(FromWorker::Ready { .. })) => {
                         let reason = "the worker reported twice that it is ready";
                         return (reason.to_owned(), Some(Cause::Crashed));

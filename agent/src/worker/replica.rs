@@ -470,6 +470,7 @@ impl Replica {
         let Ready {
             numerics,
             mut fall_backs,
+            warning,
         } = match process
             .load(
                 &self.spec.manifest,
@@ -506,10 +507,12 @@ impl Replica {
             jobs.fence((seen.status.fit.share == 0).then_some(seen.status.fit.reason.as_str()));
             seen.jobs = Some(jobs.clone());
         }
+        let warning = warning.map(|reason| format!("warning: {reason}"));
+        let remarks: Vec<_> = warning.into_iter().chain(fall_backs).collect();
         self.note(|status| {
             status.state = WorkerState::Ready;
             status.numerics = Some(numerics);
-            status.detail = fall_backs.join("; ");
+            status.detail = remarks.join("; ");
         });
         let load = |load| self.note(|status| status.load = load);
         let hold = |sketch| {

@@ -22,6 +22,9 @@ pub const REASON: usize = 1000;
 /// upgrade, an older agent can start a newer worker.
 pub const REPORTS: &str = "IZAR_WORKER_REPORTS";
 
+/// The same for `Warning`.
+pub const WARNINGS: &str = "IZAR_WORKER_WARNINGS";
+
 /// From the agent. The first frame is `Load`; the worker exits when the stream ends.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ToWorker {
@@ -73,8 +76,16 @@ pub enum FromWorker {
     Starting { step: String },
     /// A fast path has failed its check, and a slower one replaces it. See [`REPORTS`].
     FellBack { reason: String },
+    /// Comes before `Ready`. See [`WARNINGS`].
+    Warning(Tagged<Warning>),
 }
 impl Wire for FromWorker {
     const TYPE: u16 = 33;
     const LIMIT: usize = 4 << 20;
+}
+
+/// Why a model that can be served may answer worse than it should.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Warning {
+    pub reason: String,
 }

@@ -26,7 +26,7 @@ use izar_common::wire::logs::{
     Collect, Collected, LogLines, LogRequest, SupportReply, SupportRequest, Wanted, WorkerLines,
 };
 use izar_common::wire::pixels::{Lacking, Part};
-use izar_common::wire::worker::{FromWorker, ToWorker};
+use izar_common::wire::worker::{FromWorker, ToWorker, Warning};
 
 use super::Frames;
 use super::samples::{engine, hash, hold, job, manifest, name, revocation, sketch, usage};
@@ -556,6 +556,7 @@ pub fn worker(frames: &mut Frames) {
         FromWorker::Sketch(_) => "sketch",
         FromWorker::Starting { .. } => "starting",
         FromWorker::FellBack { .. } => "fell-back",
+        FromWorker::Warning(_) => "warning",
     };
     let events = all_job_events()
         .into_iter()
@@ -585,6 +586,9 @@ pub fn worker(frames: &mut Frames) {
         FromWorker::FellBack {
             reason: "graphs are off".into(),
         },
+        FromWorker::Warning(Tagged(Warning {
+            reason: "rounding".into(),
+        })),
     ] {
         frames.check("from-worker", from(&message), &message);
     }

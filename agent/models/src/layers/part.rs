@@ -71,7 +71,7 @@ impl Loading<'_> {
         if needs_one_kernel && parts.chunk_by(Part::shares_kernel).count() > 1 {
             let floats = projections
                 .iter()
-                .map(|(name, outputs)| self.floats(name, outputs, inputs));
+                .map(|(name, outputs)| self.floats(role, name, outputs, inputs));
             parts = floats.collect::<Result<_, _>>()?;
         }
 
@@ -114,7 +114,7 @@ impl Loading<'_> {
             }
             _ => None,
         };
-        part.map_or_else(|| self.floats(layer, outputs, inputs), Ok)
+        part.map_or_else(|| self.floats(role, layer, outputs, inputs), Ok)
     }
 
     fn storage_for(&self, role: Role) -> Storage {
@@ -125,8 +125,17 @@ impl Loading<'_> {
         }
     }
 
-    fn floats(&self, layer: &str, outputs: &Cut, inputs: &Cut) -> Result<Part, Error> {
+    /// The format to which floats are rounded.
+    fn format_for(&self, role: Role) -> Format {
+        match role {
+            Role::Fixed(format) => format,
+            _ => format_of(self.storage_for(role).others()),
+        }
+    }
+
+    fn floats(&self, role: Role, layer: &str, outputs: &Cut, inputs: &Cut) -> Result<Part, Error> {
         let floats = self.rows(&format!("{layer}.weight"), &[outputs.of, inputs.of])?;
+        self.check_rounding(layer, self.format_for(role), &floats, inputs.of);
         Ok(Part::Rows(Matrix::Floats(floats), outputs.kept.clone()))
     }
 
@@ -139,11 +148,10 @@ impl Loading<'_> {
             _ if role == Role::Table => 2,
             _ => 1,
         };
-        let format = match (&parts[0], role) {
-            (Part::Kept(matrix), _) => return self.ops.keep(matrix, bias, terms),
-            (Part::Rows(Matrix::Blocks(blocks), _), _) => format_of_blocks(blocks),
-            (_, Role::Fixed(format)) => format,
-            _ => format_of(self.storage_for(role).others()),
+        let format = match &parts[0] {
+            Part::Kept(matrix) => return self.ops.keep(matrix, bias, terms),
+            Part::Rows(Matrix::Blocks(blocks), _) => format_of_blocks(blocks),
+            Part::Rows(..) => self.format_for(role),
         };
         let mut rows = Vec::new();
         for part in parts {

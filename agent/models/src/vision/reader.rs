@@ -56,14 +56,16 @@ impl<'a> Reader<'a> {
         shape: &[usize],
         is_biased: bool,
     ) -> Result<Linear, Error> {
+        let inputs = shape[1..].iter().product();
         let (mut weights, mut bias) = (Vec::new(), Vec::new());
         for name in names.iter().map(AsRef::as_ref) {
-            weights.extend(self.source.encoder_rows(&format!("{name}.weight"), shape)?);
+            let own = self.source.encoder_rows(&format!("{name}.weight"), shape)?;
+            crate::rounding::check_plain(self.ops, name, self.format, &own, inputs);
+            weights.extend(own);
             if is_biased {
                 bias.extend(self.values(&format!("{name}.bias"), &shape[..1])?);
             }
         }
-        let inputs = shape[1..].iter().product();
         Ok(self.pack(&weights, inputs, is_biased.then_some(bias)))
     }
 

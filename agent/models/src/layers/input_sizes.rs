@@ -1,0 +1,51 @@
+//! How large the inputs of a matrix are, relative to each other, as far as the tensor before it shows.
+
+use super::Loading;
+
+/// Matrices that read a norm: a part of their names, and the name of that norm from there on.
+const NORMS: [(&str, &str); 16] = [
+    ("self_attn.q_b_proj", "self_attn.q_a_layernorm"),
+    ("self_attn.indexer.wq_b", "self_attn.q_a_layernorm"),
+    ("self_attn.kv_b_proj", "self_attn.kv_a_layernorm"),
+    ("self_attn.", "input_layernorm"),
+    ("linear_attn.in_proj", "input_layernorm"),
+    ("mlp.", "post_attention_layernorm"),
+    ("lm_head", "model.norm"),
+    ("embed_tokens", "norm"),
+    ("attn.wq_b", "attn.q_norm"),
+    ("attn.indexer.wq_b", "attn.q_norm"),
+    ("attn.indexer.", "attn_norm"),
+    ("attn.compressor.", "attn_norm"),
+    ("attn.wq_a", "attn_norm"),
+    ("attn.wkv", "attn_norm"),
+    ("ffn.", "ffn_norm"),
+    ("head", "norm"),
+];
+
+impl Loading<'_> {
+    /// Returns a size for each input of the matrix `name`, or `None` if they are unknown.
+    pub(super) fn input_sizes(&self, name: &str, inputs: usize) -> Option<Vec<f32>> {
+        let [gate, up, down] = self.config.family.layout.mlp_names;
+        if let Some(block) = name.strip_suffix(down) {
+            let gates = self.row_lengths(&format!("{block}{gate}"), inputs)?;
+            let ups = self.row_lengths(&format!("{block}{up}"), inputs)?;
+            return Some(gates.iter().zip(ups).map(|(gate, up)| gate * up).collect());
+        }
+        if name.ends_with("o_proj") {
+            return None;
+        }
+        let norm = |(part, norm): &(&str, &str)| {
+            Some(format!("{}{norm}.weight", name.split_once(*part)?.0))
+        };
+        self.rows(&NORMS.iter().find_map(norm)?, &[inputs]).ok()
+    }
+
+    fn row_lengths(&self, name: &str, outputs: usize) -> Option<Vec<f32>> {
+        let hidden = self.config.hidden;
+        let weights = self
+            .rows(&format!("{name}.weight"), &[outputs, hidden])
+            .ok()?;
+        let length = |row: &[f32]| row.iter().map(|x| x * x).sum::<f32>().sqrt();
+        Some(weights.chunks(hidden).map(length).collect())
+    }
+}
