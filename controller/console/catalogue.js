@@ -41,6 +41,10 @@ export const CATALOGUE = [
     weights: { native: 0.3, int8: 0.2 },
     spare: 4,
   },
+  {
+    ...deepseek("V4.1-Flash", { native: 279.1 }, 38),
+    purpose: t("The first choice for eight A100s, on Izar's engine or vLLM. Also needs 200 GiB of host memory."),
+  },
   deepseek("R1-Distill-Qwen-1.5B", { native: 3.3, int8: 1.8, int4: 1.2 }),
   deepseek("R1-Distill-Qwen-7B", { native: 14.2, int8: 7.5, int4: 4.9 }),
   deepseek("R1-Distill-Qwen-14B", { native: 27.5, int8: 14.6, int4: 9.2 }),

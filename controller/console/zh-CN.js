@@ -78,6 +78,8 @@ export default {
   "Catalogue": "常用模型",
   "Change weights": "调整权重",
   "Changes here need the {0} role.": "修改本页内容需要{0}角色。",
+  "The first choice for eight A100s, on Izar's engine or vLLM. Also needs 200 GiB of host memory.":
+    "八卡 A100 的首选，可使用内置引擎或 vLLM。另需 200 GiB 主机内存。",
   "Chat and reasoning": "对话与推理",
   "Check": "检查",
   "Checks": "检查范围",

@@ -72,6 +72,8 @@ def in_vllm(wheel: ZipFile, version: str) -> Pairs:
     ]
     generate = fields(wheel, "entrypoints/*/protocol", "GenerateRequest")
     if version == vllm_api.NEWEST:
+        if not any(fnmatch(name, "*/deepseek_v41/*/ampere/*") for name in wheel.namelist()):
+            sys.exit(f"vLLM {version} lacks the kernels for DeepSeek-V4.1 on A100s, which docs/engines.md relies on")
         return [*pairs, (vllm_api.GENERATE, generate)]
     # The oldest gets no client's image, because the worker's trial finds that it drops them. Its mock does so too.
     if "content_parts" in generate or "enable-scale-out" in real_flags:

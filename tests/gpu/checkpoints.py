@@ -22,7 +22,12 @@ def write(folder: Path, config: Config) -> None:
     (folder / "config.json").write_text(json.dumps(config))
     header: dict[str, Any] = {}
     end = 0
-    for name, whole in map(json.loads, subprocess.check_output([PROGRAMS / "examples/counts", folder]).splitlines()):
+    shapes = dict(map(json.loads, subprocess.check_output([PROGRAMS / "examples/counts", folder]).splitlines()))
+    if "engram_layer_ids" in config:
+        write_tokenizer(folder, config["engram_compressed_vocab_size"])
+        for layer, rows in zip(config["engram_layer_ids"], config["engram_num_embeddings"], strict=True):
+            shapes[f"layers.{layer}.engram.embed.weight"] = [rows, config["engram_head_dim"]]
+    for name, whole in shapes.items():
         for tensor, kind, shape in stored(config, name, whole):
             start, end = end, end + math.prod(shape) * BYTES.get(kind, 1)
             header[tensor] = {"dtype": kind, "shape": shape, "data_offsets": [start, end]}
@@ -32,13 +37,22 @@ def write(folder: Path, config: Config) -> None:
         file.truncate(8 + len(text) + end)
 
 
+def write_tokenizer(folder: Path, classes: int) -> None:
+    """An n-gram memory needs this many tokens that differ in more than their case."""
+    model = {"type": "WordLevel", "vocab": {str(token): token for token in range(classes)}, "unk_token": "0"}
+    (folder / "tokenizer.json").write_text(json.dumps({"model": model}))
+
+
 def stored(config: Config, name: str, shape: list[int]) -> Iterator[Tensor]:
     """Yields the name, type and shape of each tensor that holds a part of a matrix."""
     is_v4, scale = "expert_dtype" in config, name.removesuffix("weight") + "scale"
-    tiles = [-(-size // 128) for size in shape]
-    if is_v4 and ".experts." in name:
+    tile = config.get("quantization_config", {}).get("weight_block_size", [128])[0]
+    tiles = [-(-size // tile) for size in shape]
+    if ".engram.embed." in name:
+        yield from ((name, "F8_E4M3", shape), (scale, "F8_E8M0", [shape[0], tiles[1]]))
+    elif is_v4 and ".experts." in name:
         yield from ((name, "I8", [shape[0], shape[1] // 2]), (scale, "F8_E8M0", [shape[0], shape[1] // 32]))
-    elif is_v4 and re.search(r"(attn\.w\w+|wq_b|shared_experts\.w\d)\.weight", name):
+    elif is_v4 and re.search(r"(attn\.w\w+|wq_b|engram\.wkv|shared_experts\.w\d)\.weight", name):
         yield from ((name, "F8_E4M3", shape), (scale, "F8_E8M0", tiles))
     elif not is_v4 and "quantization_config" in config and "_proj" in name:
         yield from ((name, "F8_E4M3", shape), (f"{name}_scale_inv", "F32", tiles))

@@ -108,6 +108,31 @@ V4_FLASH = MIXTURE | {
     "expert_dtype": "fp4",
     "max_position_embeddings": 1 << 20,
 }
+V41_FLASH = V4_FLASH | {
+    "model_type": "deepseek_v41",
+    "num_hidden_layers": 40,
+    "hidden_size": 5120,
+    "q_lora_rank": 1280,
+    "n_routed_experts": 384,
+    "moe_intermediate_size": 2304,
+    "num_hash_layers": 0,
+    "compress_ratios": [0] * 2 + [2] * 18 + [1] * 20,
+    "index_n_heads": 32,
+    "kv_source_layer_ids": [2, 8, 14, 20],
+    "index_source_layer_ids": [2, 8, 14, 20, 24, 28, 32, 36],
+    "candidate_source_layer_id": 20,
+    "candidate_topk_blocks": 2048,
+    "candidate_block_size": 8,
+    "engram_layer_ids": [1, 14],
+    "engram_num_embeddings": [384_006_168, 384_016_682],
+    "engram_vocab_size": 16_000_000,
+    "engram_max_ngram_size": 4,
+    "engram_n_heads": 8,
+    "engram_head_dim": 256,
+    "engram_pad_token_id": 2,
+    "engram_compressed_vocab_size": 99_092,
+    "quantization_config": {"quant_method": "fp8", "weight_block_size": [32, 32]},
+}
 
 Line = dict[str, Any]
 
@@ -128,6 +153,7 @@ DEPLOYMENTS = {
     "70B-on-4": Deployment(LLAMA_70B, 4),
     "70B-on-4-costly-graphs": Deployment(LLAMA_70B, 4, has_costly_graphs=True),
     "V4-Flash-on-4": Deployment(V4_FLASH, 4),
+    "V4.1-Flash-on-8": Deployment(V41_FLASH, 8),
     "R1-on-8": Deployment(R1, 8, "int4-experts"),
 }
 
