@@ -141,9 +141,7 @@ class Services(Reader):
         self.wait_for("izar gpus | grep healthy")
         self.do(f"izar models import {model} --name moe --engine sglang")
         # V4.1 has 510 GB. test_engine_cards.py deploys a small one.
-        self.leave_out("izar models pull deepseek-ai")
-        self.leave_out("izar models deploy v41 --engine vllm")
-        self.leave_out("izar models deploy v41 --engine izar")
+        self.leave_out("izar models deploy v41")
         # R1 has 690 GB. test_engines.py spreads a small model over two agents.
         self.leave_out("izar models pull")
         self.leave_out("izar models deploy r1")
