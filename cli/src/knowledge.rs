@@ -123,7 +123,7 @@ enum Command {
     },
     /// Print the text that a knowledge base would store of a document; needs no cluster
     Read {
-        /// PDF, OFD, Word, Excel, PowerPoint, email, CSV, JSON, HTML, Markdown or text
+        /// PDF, OFD, Word, Excel, PowerPoint, email, CSV, JSON, XML, HTML, Markdown or text
         file: PathBuf,
     },
     /// Show the passages that fit a query best

@@ -93,7 +93,7 @@ export function uploads(state, store, known, ended) {
     "div",
     { class: "card drop" },
     h("b", null, t("Drop files here")),
-    muted(t("PDF, OFD, Word, Excel, PowerPoint, email, CSV, JSON, HTML, Markdown or text")),
+    muted(t("PDF, OFD, Word, Excel, PowerPoint, email, CSV, JSON, XML, HTML, Markdown or text")),
     filePicker(t("Choose files"), take, { multiple: true }),
     label.element,
   );

@@ -141,14 +141,17 @@ export const SENTENCES = {
     "无法根据该 PDF 的字体确定字符，请先做 OCR",
   "the file is a picture; add it to a knowledge base that has a `vision_model`, or run it through OCR first":
     "该文件是图片。请使用配有视觉模型的知识库，或先做 OCR",
-  "the file is {0}; a knowledge base takes PDF, OFD, Word, Excel, PowerPoint, email, CSV, JSON, HTML, Markdown and text":
-    "不支持该格式。知识库支持 PDF、OFD、Word、Excel、PowerPoint、邮件、CSV、JSON、HTML、Markdown 和纯文本",
+  "the file is {0}; a knowledge base takes PDF, OFD, Word, Excel, PowerPoint, email, CSV, JSON, XML, HTML, Markdown and text":
+    "不支持该格式。知识库支持 PDF、OFD、Word、Excel、PowerPoint、邮件、CSV、JSON、XML、HTML、Markdown 和纯文本",
   "the email is encrypted or wrapped in a signature; open it in a mail program, and print it to a PDF":
     "邮件已加密或封装在签名中。请用邮件客户端打开，再打印为 PDF",
   "the file is an OpenDocument saved as plain XML; save it as DOCX, XLSX or PPTX":
     "该文件是纯 XML 形式的 OpenDocument，请另存为 DOCX、XLSX 或 PPTX",
   "reading .doc, .ppt, .rtf, WPS and OpenDocument files needs LibreOffice; install it on every controller, or save the file as DOCX, PPTX or PDF":
     "读取 .doc、.ppt、.rtf、WPS 和 OpenDocument 文件需要 LibreOffice。请在每台控制器上安装，或另存为 DOCX、PPTX 或 PDF",
+  "the XML declares entities, which are not expanded; export it without its DOCTYPE":
+    "该 XML 声明了实体，Izar 不予展开。请去掉 DOCTYPE 后重新导出",
+  "reading the file takes more than five minutes of processor time; split it": "解析所需的 CPU 时间超过 5 分钟，请拆分",
   "the file has more than {0}; split it": "文件内容超过上限，请拆分",
   "the file has no text": "文件中没有文字",
   "the file has no text that can be read: {0}": "文件中没有可读取的文字",

@@ -309,8 +309,8 @@ export default {
   "Original message": "查看具体原因（英文）",
   "see the original message": "详见英文原文",
   "Overview": "概览",
-  "PDF, OFD, Word, Excel, PowerPoint, email, CSV, JSON, HTML, Markdown or text":
-    "PDF、OFD、Word、Excel、PowerPoint、邮件、CSV、JSON、HTML、Markdown 或纯文本",
+  "PDF, OFD, Word, Excel, PowerPoint, email, CSV, JSON, XML, HTML, Markdown or text":
+    "PDF、OFD、Word、Excel、PowerPoint、邮件、CSV、JSON、XML、HTML、Markdown 或纯文本",
   "Passed on": "转出",
   "Path": "路径",
   "People's names and postal addresses are not found.": "无法识别姓名和住址。",

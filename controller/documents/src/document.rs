@@ -21,13 +21,16 @@
 //! The text of PDFium and pdf_oxide also loses superscripts and columns.
 
 mod batches;
+mod caption;
 mod colour;
 mod docx;
 mod drawing;
 mod equation;
 mod flat;
+mod flow;
 mod format;
 mod gaps;
+mod headings;
 mod html;
 mod json;
 mod mail;
@@ -41,6 +44,7 @@ mod package;
 mod pdf;
 mod plain;
 mod pptx;
+mod record;
 pub mod scan;
 mod script;
 mod sheet;
@@ -51,6 +55,7 @@ mod tests;
 mod wrapped;
 mod xls;
 mod xlsx;
+mod xml;
 
 use serde::{Deserialize, Serialize};
 
@@ -58,8 +63,10 @@ use crate::image;
 pub use format::Format;
 use gaps::Gaps;
 pub use gaps::Warning;
+pub(crate) use headings::has_number;
 use outline::{Block, Outline};
 pub use plain::separated;
+pub use record::Record;
 
 /// The most text of a document. Compressed formats can hold far more than their size.
 pub(crate) const TEXT_BYTES: usize = 64 << 20;
@@ -85,7 +92,7 @@ pub enum Scans {
 }
 
 /// A paragraph, an item of a list, or a row of a table.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Paragraph {
     /// The headings above it, outermost first, as in `Dosage > Children`. May be empty.
     pub heading: String,
@@ -95,6 +102,12 @@ pub struct Paragraph {
     /// The vision model that has read it from a scan.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub read_by: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub record: Option<Record>,
+    /// Only for a passage: its document's title and identifying lines, as far as it lacks them. It may be
+    /// empty. Passages of earlier editions have `None`, and their file's name does not count either.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subject: Option<String>,
 }
 
 /// Why a document cannot be read.
@@ -122,7 +135,7 @@ pub enum Error {
     #[error(transparent)]
     Scaling(#[from] izar_vision::Error),
     #[error(
-        "the file is {0}; a knowledge base takes PDF, OFD, Word, Excel, PowerPoint, email, CSV, JSON, HTML, Markdown and text"
+        "the file is {0}; a knowledge base takes PDF, OFD, Word, Excel, PowerPoint, email, CSV, JSON, XML, HTML, Markdown and text"
     )]
     Unsupported(&'static str),
     #[error(
@@ -131,6 +144,8 @@ pub enum Error {
     SealedMail,
     #[error("the file is an OpenDocument saved as plain XML; save it as DOCX, XLSX or PPTX")]
     FlatOpenDocument,
+    #[error("the XML declares entities, which are not expanded; export it without its DOCTYPE")]
+    Entities,
     #[error(
         "reading .doc, .ppt, .rtf, WPS and OpenDocument files needs LibreOffice; install it on every controller, or save the file as DOCX, PPTX or PDF"
     )]
@@ -217,8 +232,12 @@ fn text_blocks(named: Format, text: &str, gaps: &mut Gaps) -> Result<Vec<Block>,
         _ if mail::is_mime(text.as_bytes()) => mail::read(text.as_bytes(), gaps),
         Format::Html => html::read(text, gaps),
         Format::Markdown => html::read(&markdown::to_html(text), gaps),
-        Format::Json => json::read(text),
-        Format::Text | Format::Csv if json::is_evident(text) => json::read(text),
+        Format::Json => json::read(text, gaps),
+        Format::Text | Format::Csv if json::is_evident(text) => json::read(text, gaps),
+        Format::Xml => match xml::read(text, gaps) {
+            Err(Error::Damaged { .. }) if named == Format::Text => plain::read(named, text, gaps),
+            blocks => blocks,
+        },
         Format::OfficeXml => flat::read(text, gaps),
         format => plain::read(format, text, gaps),
     }

@@ -3,6 +3,7 @@
 //! - `document`: the paragraphs of PDFs, office files, web pages and text.
 //! - `encoding`: the text of a file in any usual encoding.
 //! - `passage`: groups paragraphs into passages that an embedding model can read.
+//! - `fields`: what identifies a record.
 //! - `embedded`: the stored form of passages and their vectors.
 //! - `attribute`: the hashes by which documents are found.
 //! - `image`: the pixels of photos and scans.
@@ -21,6 +22,7 @@ pub mod audio;
 pub mod document;
 pub mod embedded;
 pub mod encoding;
+mod fields;
 pub mod image;
 pub mod passage;
 pub mod reader;

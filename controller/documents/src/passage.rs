@@ -2,13 +2,23 @@
 //!
 //! A passage never spans two sections or two pages, so that it can be cited, and never mixes typed text
 //! with what a model has read. A paragraph that is too long is cut between sentences, and a sentence
-//! that is too long between lines or words, but not inside a personal number.
+//! that is too long between lines or words, but not inside a personal number. A record is cut only if
+//! it is longer than a passage, and then has its passages to itself (`record`).
+//!
+//! A passage also knows its document (`subject`, `name`). That counts for the search by words and for
+//! rerankers, but is not embedded: vectors hardly tell two case numbers apart, and it would make all passages
+//! of a document look alike.
+
+mod name;
+mod record;
+mod subject;
 
 use std::ops::Range;
 
 use izar_filter::personal_numbers;
 
-use crate::document::Paragraph;
+use crate::document::{Paragraph, Record};
+pub use name::words as name_words;
 
 /// One or more paragraphs, or a part of one.
 pub type Passage = Paragraph;
@@ -48,12 +58,34 @@ struct Window<'a> {
 }
 
 impl Passage {
-    /// The text together with its heading, which is what gets embedded and searched.
+    /// The text together with its heading, which is what gets embedded.
     pub fn titled(&self) -> String {
         match &*self.heading {
             "" => self.text.clone(),
             heading => format!("{heading}\n{}", self.text),
         }
+    }
+
+    /// What the search by words finds it by. `name` has the [`name_words`] of its file.
+    pub fn searched(&self, name: &str) -> String {
+        let Some(subject) = &self.subject else {
+            return self.titled();
+        };
+        let mut lines = vec![name, subject, &self.heading, &self.text];
+        lines.retain(|line| !line.is_empty());
+        lines.join("\n")
+    }
+
+    /// What a reranker reads. The file's name stays as it is written, so that a word list finds its terms.
+    pub fn reranked(&self, filename: &str) -> String {
+        let is_meaningless = name_words(filename).is_empty();
+        self.searched(if is_meaningless { "" } else { filename })
+    }
+
+    /// Parts its text into what is repeated from elsewhere in its record, and its own.
+    pub fn lead_and_text(&self) -> (&str, &str) {
+        let lead = self.record.map_or(0, |record| record.lead as usize);
+        self.text.split_at_checked(lead).unwrap_or(("", &self.text))
     }
 }
 
@@ -70,46 +102,80 @@ pub fn split<E>(
     let same_section = |a: &Paragraph, b: &Paragraph| {
         (&a.heading, a.page, &a.read_by) == (&b.heading, b.page, &b.read_by)
     };
+    let subject = subject::find(paragraphs);
     for section in paragraphs.chunk_by(same_section) {
-        let Paragraph {
-            heading,
-            page,
-            read_by,
-            ..
-        } = &section[0];
-        let kept = heading.char_indices().nth_back(HEADING_CHARS - 1);
+        let first = &section[0];
+        let kept = first.heading.char_indices().nth_back(HEADING_CHARS - 1);
         let start = kept.map_or(0, |(at, _)| at);
-        let heading = heading[number_around(heading, start).start..].to_owned();
-        let room = size
-            .tokens
-            .saturating_sub(count(&heading))
-            .max(size.tokens / 2);
-
-        let mut complete = |text: String| match text.is_empty() {
-            true => Ok(()),
-            false => take(Passage {
-                heading: heading.clone(),
-                page: *page,
-                read_by: read_by.clone(),
-                text,
-            }),
-        };
-        let mut window = Window {
+        let heading = &first.heading[number_around(&first.heading, start).start..];
+        // A long heading loses its start, which is the title.
+        let title = first.heading.split(" > ").next();
+        let window = Window {
             pieces: Vec::new(),
             tokens: 0,
-            room,
+            room: size
+                .tokens
+                .saturating_sub(count(heading))
+                .max(size.tokens / 2),
             overlap: size.overlap,
         };
-        for paragraph in section {
-            cut(&paragraph.text, room, count, &mut |piece| {
-                window.push(piece).map_or(Ok(()), &mut complete)
-            })?;
-            let last = window.pieces.last_mut().expect("a text has a piece");
-            last.ends_paragraph = true;
-        }
-        complete(window.text())?;
+        split_section(section, window, count, &mut |lead, own| {
+            if own.trim().is_empty() {
+                return Ok(());
+            }
+            let text = [lead, own.trim()].concat();
+            let mut lacking: Vec<_> = title.iter().chain(&subject).copied().collect();
+            lacking.retain(|line| !heading.contains(line) && !text.contains(line));
+            take(Passage {
+                heading: heading.to_owned(),
+                page: first.page,
+                read_by: first.read_by.clone(),
+                text,
+                record: (!lead.is_empty()).then_some(Record {
+                    lead: lead.len() as u32,
+                    starts_passage: false,
+                }),
+                subject: Some(lacking.join("; ")),
+            })
+        })?;
     }
     Ok(())
+}
+
+/// `take` gets what each passage repeats of its record, and its own text, which may be empty.
+fn split_section<'a, E>(
+    section: &'a [Paragraph],
+    mut window: Window<'a>,
+    count: &dyn Fn(&str) -> usize,
+    take: &mut dyn FnMut(&str, &str) -> Result<(), E>,
+) -> Result<(), E> {
+    let room = window.room;
+    for paragraph in section {
+        let text = &*paragraph.text;
+        if paragraph.record.is_some_and(|record| record.starts_passage) {
+            take("", &window.finish())?;
+        }
+        let mut push = |piece| window.push(piece).map_or(Ok(()), |full| take("", &full));
+        if paragraph.record.is_none() {
+            cut(text, room, count, &mut push)?;
+        } else if text.len() <= TOKEN_BYTES * room
+            && let tokens = count(text).max(1)
+            && tokens <= room
+        {
+            push(Piece {
+                text,
+                tokens,
+                ends_paragraph: true,
+            })?;
+        } else {
+            take("", &window.finish())?;
+            record::split(paragraph.lead_and_text(), room, count, take)?;
+        }
+        if let Some(last) = window.pieces.last_mut() {
+            last.ends_paragraph = true;
+        }
+    }
+    take("", &window.text())
 }
 
 fn cut<'a, E>(
@@ -153,7 +219,7 @@ fn word_end(text: &str, middle: usize) -> usize {
 }
 
 /// The personal number that a cut would split, or else the empty range at the cut.
-fn number_around(text: &str, cut: usize) -> Range<usize> {
+pub(crate) fn number_around(text: &str, cut: usize) -> Range<usize> {
     let start = text.floor_char_boundary(cut.saturating_sub(NUMBER_BYTES));
     let found = personal_numbers(&text[start..text.floor_char_boundary(cut + NUMBER_BYTES)]);
     let mut spans = found
@@ -194,6 +260,14 @@ impl<'a> Window<'a> {
         full
     }
 
+    /// Returns the text so far. The next passage repeats none of it.
+    fn finish(&mut self) -> String {
+        let text = self.text();
+        self.pieces.clear();
+        self.tokens = 0;
+        text
+    }
+
     fn text(&self) -> String {
         let parts = self
             .pieces
@@ -210,9 +284,8 @@ mod tests {
     fn texts(paragraphs: &[(&str, &str)], tokens: usize, overlap: usize) -> Vec<String> {
         let paragraph = |(heading, text): &(&str, &str)| Paragraph {
             heading: (*heading).to_owned(),
-            page: None,
-            read_by: None,
             text: (*text).to_owned(),
+            ..Paragraph::default()
         };
         let paragraphs: Vec<_> = paragraphs.iter().map(paragraph).collect();
         let count = |text: &str| text.chars().filter(|c| !c.is_whitespace()).count();
@@ -272,10 +345,8 @@ mod tests {
     #[test]
     fn a_refused_passage_ends_the_work_at_once() {
         let paragraph = Paragraph {
-            heading: String::new(),
-            page: None,
-            read_by: None,
             text: "a. ".repeat(100_000),
+            ..Paragraph::default()
         };
         let counted = std::cell::Cell::new(0);
         let count = |text: &str| {

@@ -11,8 +11,9 @@ mod process;
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -41,7 +42,12 @@ const REFUSED: i32 = 3;
 
 /// The limits of a process. A PDF of a thousand pages needs a tenth of each.
 const MEMORY_BYTES: u64 = 2 << 30;
-const TIMEOUT: Duration = Duration::from_secs(300);
+const CPU_SECONDS: u64 = 300;
+
+/// How long a process may take by the clock. It gives way to other work, so this says nothing about the file.
+const TIMEOUT: Duration = Duration::from_secs(900);
+
+const TOO_SLOW: &str = "reading the file takes more than five minutes of processor time; split it";
 
 /// How much of the output is charged and read at a time.
 const OUTPUT_BYTES: usize = 256 << 10;
@@ -54,6 +60,8 @@ const JSON_COPIES: usize = 3;
 pub enum Error {
     #[error("{0}")]
     File(String),
+    #[error("the machine is too busy to read the file within 15 minutes; try again later")]
+    Busy,
     #[error("cannot start a process to read the file: {0}")]
     Process(#[from] std::io::Error),
 }
@@ -226,15 +234,18 @@ async fn run<E: From<Error>>(
         Ok::<_, E>((status, output))
     });
     let refuse = |reason: &str| Err(Error::File(reason.to_owned()).into());
-    let Ok(output) = finished.await else {
-        return refuse("reading the file takes more than five minutes; split it");
-    };
-    let (status, output) = output?;
+    let (status, output) = finished.await.map_err(|_| Error::Busy)??;
     match status.code() {
         Some(0) => Ok(output),
         Some(REFUSED) => refuse(&String::from_utf8_lossy(&output)),
+        _ if is_out_of_time(status) => refuse(TOO_SLOW),
         _ => refuse("the file is damaged or too complex to read; save it again, or split it"),
     }
+}
+
+/// Whether a process has used up its processor time.
+fn is_out_of_time(status: ExitStatus) -> bool {
+    status.signal() == Some(Signal::SIGXCPU as i32)
 }
 
 /// Parses the output of a process, which takes too long for an asynchronous thread.

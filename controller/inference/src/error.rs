@@ -616,6 +616,7 @@ impl From<reader::Error> for Error {
     fn from(error: reader::Error) -> Self {
         match error {
             reader::Error::File(message) => Error::invalid("file", message),
+            reader::Error::Busy => Error::Overloaded,
             reader::Error::Process(_) => Error::Failed {
                 reason: error.to_string(),
             },

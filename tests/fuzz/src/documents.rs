@@ -88,7 +88,16 @@ fn check(content: &Content) {
         Ok::<_, ()>(())
     };
     passage::split(&content.paragraphs, size, &|text| text.len() / 4, keep).unwrap();
-    assert_eq!(printed(&passages), printed(&content.paragraphs));
+    let (split, whole) = (printed(&passages), printed(&content.paragraphs));
+    if content.paragraphs.iter().all(|one| one.record.is_none()) {
+        assert_eq!(split, whole);
+    }
+    // The parts of a record repeat some of it.
+    let mut rest = split.chars();
+    assert!(
+        whole.chars().all(|c| rest.any(|other| other == c)),
+        "{split:?}"
+    );
 }
 
 fn printed(paragraphs: &[Paragraph]) -> String {

@@ -7,6 +7,7 @@ mod numbering;
 mod pages;
 mod styles;
 mod tables;
+mod typed;
 
 use std::collections::{HashMap, HashSet};
 
@@ -14,6 +15,7 @@ use roxmltree::{Document, Node};
 
 use super::colour::Colour;
 use super::drawing::{self, Drawings, pictures};
+use super::flow::{self, Item};
 use super::gaps::{Gap, Gaps};
 use super::outline::{Block, flatten};
 use super::package::{Links, Package, Xml, parse};
@@ -36,8 +38,6 @@ struct Reader<'a> {
     fields: Vec<bool>,
     /// Whether the current cell has text that is not bold.
     has_plain_text: bool,
-    /// Whether the last paragraph with text was bold, as a table's title is.
-    follows_bold: bool,
     /// Of the current page, cell or text box.
     background: Colour,
     gaps: &'a mut Gaps,
@@ -47,6 +47,9 @@ struct Reader<'a> {
 #[derive(Default)]
 struct Line {
     text: String,
+    has_plain_text: bool,
+    /// That of its smallest text, in half points.
+    size: Option<u16>,
     /// Its notes and text boxes.
     after: Vec<Block>,
 }
@@ -72,7 +75,6 @@ pub(super) fn read(file: &[u8], gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
         notes_read: HashMap::new(),
         fields: Vec::new(),
         has_plain_text: false,
-        follows_bold: false,
         background: Colour::WHITE,
         gaps,
     };
@@ -117,22 +119,39 @@ impl Reader<'_> {
     }
 
     fn blocks(&mut self, parent: Node<'_, '_>) -> Result<Vec<Block>, Error> {
-        let mut blocks = Vec::new();
-        for node in drawing::children(parent) {
-            match node.name() {
-                "p" => self.paragraph(node, &mut blocks)?,
-                "tbl" => self.table(node, &mut blocks)?,
-                "tc" => blocks.extend(self.cell(node)?),
-                "oMath" | "oMathPara" => blocks.push(Block::Text(equation::office(node))),
-                "altChunk" => self.chunk(node, &mut blocks)?,
-                _ if is_omitted(node) => {}
-                _ => blocks.extend(self.blocks(node)?),
-            }
+        let mut items = Vec::new();
+        self.items(parent, &mut items)?;
+        let mut items = flow::place_captions(items);
+        // Cells, notes and text boxes have no sections.
+        if parent.parent_element().is_none() {
+            items = typed::mark_headings(items);
         }
-        Ok(blocks)
+        flow::write(items, self.gaps)
     }
 
-    fn paragraph(&mut self, node: Node<'_, '_>, blocks: &mut Vec<Block>) -> Result<(), Error> {
+    fn items(&mut self, parent: Node<'_, '_>, items: &mut Vec<Item>) -> Result<(), Error> {
+        for node in drawing::children(parent) {
+            match node.name() {
+                "p" => self.paragraph(node, items)?,
+                "tbl" => self.table(node, items)?,
+                "tc" => {
+                    let outer = self.background;
+                    self.background = self.styles.cell(node).unwrap_or(outer);
+                    self.items(node, items)?;
+                    self.background = outer;
+                }
+                "oMath" | "oMathPara" => {
+                    items.push(Item::Block(Block::Text(equation::office(node))))
+                }
+                "altChunk" => items.extend(self.chunk(node)?.into_iter().map(Item::Block)),
+                _ if is_omitted(node) => {}
+                _ => self.items(node, items)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn paragraph(&mut self, node: Node<'_, '_>, items: &mut Vec<Item>) -> Result<(), Error> {
         let style = self.styles.paragraph(node.child("pPr"), self.background);
         let mark = node
             .child("pPr")
@@ -147,12 +166,7 @@ impl Reader<'_> {
         };
 
         let mut line = Line::default();
-        let had_plain_text = std::mem::take(&mut self.has_plain_text);
         self.inline(node, style.look, &mut line)?;
-        if !line.text.trim().is_empty() {
-            self.follows_bold = !self.has_plain_text;
-        }
-        self.has_plain_text |= had_plain_text;
         // A field that is never closed must not hide the rest of the document.
         self.fields.fill(false);
         // In a table, the number may be all that a cell has.
@@ -163,11 +177,16 @@ impl Reader<'_> {
             }
             _ => line.text,
         };
-        blocks.push(match style.heading {
-            Some(level) => Block::Heading(level, text),
-            None => Block::Text(text),
-        });
-        blocks.extend(line.after);
+        if !text.trim().is_empty() {
+            items.push(Item::Line(flow::Line {
+                text,
+                is_bold: !line.has_plain_text,
+                size: f64::from(line.size.unwrap_or(self.styles.size)) / 2.0,
+                level: style.heading,
+                keeps_with_next: style.keeps_with_next,
+            }));
+        }
+        items.extend(line.after.into_iter().map(Item::Block));
         Ok(())
     }
 
@@ -215,7 +234,12 @@ impl Reader<'_> {
 
     fn write(&mut self, text: &str, look: Look, line: &mut Line) {
         if !self.fields.contains(&true) {
-            self.has_plain_text |= !look.is_bold && !text.trim().is_empty();
+            if !text.trim().is_empty() {
+                self.has_plain_text |= !look.is_bold;
+                line.has_plain_text |= !look.is_bold;
+                let size = look.size.unwrap_or(self.styles.size);
+                line.size = Some(line.size.map_or(size, |least| least.min(size)));
+            }
             look.write(text, &mut line.text, self.gaps);
         }
     }
@@ -350,11 +374,10 @@ impl Reader<'_> {
     }
 
     /// Reads a file that Word inserts when it opens the document. Report generators write these.
-    fn chunk(&mut self, node: Node<'_, '_>, blocks: &mut Vec<Block>) -> Result<(), Error> {
+    fn chunk(&mut self, node: Node<'_, '_>) -> Result<Vec<Block>, Error> {
         let path = self.links.target(node, "id")?;
         let named = Format::of(path).unwrap_or_default();
-        blocks.extend(nested::read(named, &self.package.bytes(path)?, self.gaps));
-        Ok(())
+        Ok(nested::read(named, &self.package.bytes(path)?, self.gaps))
     }
 }
 

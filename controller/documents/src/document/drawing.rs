@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 
 use roxmltree::Node;
 
+use super::caption;
 use super::colour::Colour;
 use super::gaps::{Gap, Gaps};
 use super::outline::{Block, flatten};
 use super::package::{Links, Package, Xml, parse};
 use super::script::{Look, Script};
 use super::symbols::{self, SymbolFont};
-use super::table::{Cell, Row, Writer};
+use super::table::{self, Cell, Row, Writer};
 use super::{Error, equation, number_format, numerals};
 
 /// The two styles of PowerPoint's tables that do not set off a first row.
@@ -179,7 +180,16 @@ impl Drawings<'_, '_> {
         let is_styled = |part| {
             properties.is_set(part) && style.is_some_and(|id| !PLAIN_TABLE_STYLES.contains(&id))
         };
-        let mut writer = Writer::below_titles(blocks, false);
+        // Below a table without a title, a caption may be that table's.
+        let mut above = blocks.iter().rev().filter(|block| {
+            !matches!(block, Block::Text(text) if text.trim().is_empty() || table::is_note(text))
+        });
+        let mut writer = match (above.next(), above.next()) {
+            (Some(Block::Text(text)), Some(Block::Record(..))) if caption::is_title(text) => {
+                Writer::default()
+            }
+            _ => Writer::below_titles(blocks, false),
+        };
         writer.expects_head = properties.is_set("firstRow");
 
         let mut above = Row::default();

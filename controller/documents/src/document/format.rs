@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::gaps::Gaps;
 use super::package::Package;
-use super::{Error, Scans, damaged, flat, mail, ofd, plain};
+use super::{Error, Scans, damaged, flat, mail, ofd, plain, xml};
 use crate::image;
 
 const COMPOUND_FILE: &[u8] = b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1";
@@ -62,6 +62,7 @@ pub enum Format {
     Ofd,
     /// An Office file that is saved as one XML file. Only its content shows that.
     OfficeXml,
+    Xml,
 }
 
 impl Format {
@@ -83,6 +84,7 @@ impl Format {
             "json" | "jsonl" | "ndjson" => Self::Json,
             "eml" | "mbox" | "mht" | "mhtml" => Self::Mail,
             "msg" => Self::Msg,
+            "xml" => Self::Xml,
             "ofd" => Self::Ofd,
             _ => return None,
         })
@@ -160,8 +162,14 @@ impl Format {
         if has_tag(&["<office:document"]) {
             return Err(Error::FlatOpenDocument);
         }
+        let is_xml = xml::prolog::is_xml(named, text)?;
         Ok(match named {
             _ if flat::is_office(text) => Self::OfficeXml,
+            _ if is_xml && !matches!(named, Self::Pdf | Self::Ofd | Self::Docx | Self::Pptx) => {
+                Self::Xml
+            }
+            // MinerU wraps each table like a page.
+            Self::Markdown if !has_tag(&["<!doctype html", "<head"]) => named,
             _ if has_tag(&["<!doctype html", "<html"]) => Self::Html,
             Self::Markdown | Self::Html => named,
             _ if has_tag(&["<table", "<body", "<div", "<p>", "<h1"]) => Self::Html,
@@ -190,6 +198,7 @@ impl Format {
             Self::Json => "JSON",
             Self::Mail | Self::Msg => "email",
             Self::Ofd => "OFD",
+            Self::Xml => "XML",
             Self::OfficeXml => "Office XML",
         }
     }

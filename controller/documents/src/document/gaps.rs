@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-/// The most pages that a warning names.
+/// The most pages that the message of a warning names.
 const PAGES: usize = 10;
 
 /// Something that a document has and its stored text lacks, or may have wrong.
@@ -14,6 +14,9 @@ pub struct Warning {
     pub code: String,
     pub count: u64,
     pub message: String,
+    /// All the pages that it is about, in order. Empty if it is about the whole document.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pages: Vec<u32>,
 }
 
 /// The kinds of warnings, worst first.
@@ -22,6 +25,7 @@ pub(super) enum Gap {
     DamagedPages,
     DamagedScans,
     DamagedParts,
+    UnreadEmails,
     UnreadPages,
     ScannedPages,
     Unmapped,
@@ -30,6 +34,7 @@ pub(super) enum Gap {
     Layout,
     RaisedNumbers,
     TableHeads,
+    RepeatedNames,
     RaggedRows,
     Formulas,
     CellFormats,
@@ -67,6 +72,13 @@ impl Gaps {
         self.add(gap, usize::from(last != self.page.as_ref()));
     }
 
+    /// Counts an email of a mailbox that is left out. `number` counts from 1.
+    pub fn skip_email(&mut self, number: u32) {
+        let (total, numbers) = self.found.entry(Gap::UnreadEmails).or_default();
+        *total += 1;
+        numbers.insert(number);
+    }
+
     /// Counts the characters of a text that is left out, or in doubt.
     pub fn omit(&mut self, gap: Gap, text: &str) {
         self.add(gap, text.chars().filter(|c| !c.is_whitespace()).count());
@@ -88,16 +100,19 @@ impl Gaps {
         for (gap, (count, pages)) in self.found {
             let (code, what, advice) = gap.wording();
             let named: Vec<_> = pages.iter().take(PAGES).map(u32::to_string).collect();
+            let has_pages = gap != Gap::UnreadEmails;
+            let noun = if has_pages { "page" } else { "email" };
             let place = match pages.len() {
                 0 => String::new(),
-                1 => format!(" (page {})", named[0]),
-                2..=PAGES => format!(" (pages {})", named.join(", ")),
-                _ => format!(" (pages {} and more)", named.join(", ")),
+                1 => format!(" ({noun} {})", named[0]),
+                2..=PAGES => format!(" ({noun}s {})", named.join(", ")),
+                _ => format!(" ({noun}s {} and more)", named.join(", ")),
             };
             warnings.push(Warning {
                 code: code.to_owned(),
                 count: count as u64,
                 message: format!("{what}: {count}{place}; {advice}"),
+                pages: pages.into_iter().filter(|_| has_pages).collect(),
             });
         }
         warnings
@@ -123,6 +138,11 @@ impl Gap {
                 "damaged_parts",
                 "parts of an email that are damaged or cut off",
                 "text may be missing, so save the email again",
+            ),
+            Self::UnreadEmails => (
+                "unread_emails",
+                "emails that are encrypted or cannot be read",
+                "they are left out, so open them in a mail program, and print them to PDFs",
             ),
             Self::UnreadPages => (
                 "unread_pages",
@@ -164,6 +184,11 @@ impl Gap {
                 "table_heads",
                 "tables whose first row, or a later one, may or may not name the columns",
                 "check them with `izar knowledge read`, and make each head bold, with a name for every column",
+            ),
+            Self::RepeatedNames => (
+                "repeated_names",
+                "records in which several values have the same name",
+                "check them with `izar knowledge read`, and give each column or field a name of its own",
             ),
             Self::White => (
                 "white_text",

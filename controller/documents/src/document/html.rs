@@ -6,6 +6,7 @@ mod tables;
 
 use scraper::{ElementRef, Html};
 
+use super::flow::{self, Item, Line};
 use super::gaps::{Gap, Gaps};
 use super::outline::{Block, flatten};
 use super::script::{Look, Script};
@@ -22,7 +23,7 @@ const QUOTE_LEVELS: usize = 8;
 struct Reader<'a> {
     styles: Styles,
     gaps: &'a mut Gaps,
-    blocks: Vec<Block>,
+    items: Vec<Item>,
     /// The paragraph so far, and the number of the list item that it begins.
     line: String,
     marker: String,
@@ -32,8 +33,6 @@ struct Reader<'a> {
     has_plain_text: bool,
     /// Whether the current paragraph has.
     is_line_plain: bool,
-    /// Whether the last paragraph was bold or a caption, as a table's title is.
-    follows_title: bool,
     depth: usize,
     /// How many more levels of quotations get a mark.
     quote_levels: usize,
@@ -53,13 +52,12 @@ fn read_marking(source: &str, quote_levels: usize, gaps: &mut Gaps) -> Result<Ve
     let mut reader = Reader {
         styles: Styles::of(&page),
         gaps,
-        blocks: Vec::new(),
+        items: Vec::new(),
         line: String::new(),
         marker: String::new(),
         counter: (1, 1),
         has_plain_text: false,
         is_line_plain: false,
-        follows_title: false,
         depth: 0,
         quote_levels,
     };
@@ -70,12 +68,13 @@ fn read_marking(source: &str, quote_levels: usize, gaps: &mut Gaps) -> Result<Ve
 impl Reader<'_> {
     /// Returns the blocks within an element, apart from those around it.
     fn inside(&mut self, element: ElementRef<'_>, style: &Style) -> Result<Vec<Block>, Error> {
-        let blocks = std::mem::take(&mut self.blocks);
+        let outer = std::mem::take(&mut self.items);
         let line = std::mem::take(&mut self.line);
         self.children(element, style)?;
         self.end_paragraph();
         self.line = line;
-        Ok(std::mem::replace(&mut self.blocks, blocks))
+        let items = std::mem::replace(&mut self.items, outer);
+        flow::write(flow::place_captions(items), self.gaps)
     }
 
     fn children(&mut self, element: ElementRef<'_>, style: &Style) -> Result<(), Error> {
@@ -128,8 +127,8 @@ impl Reader<'_> {
             "li" => self.item(element, style)?,
             name @ ("h1" | "h2" | "h3" | "h4" | "h5" | "h6") => {
                 let text = flatten(&self.inside(element, style)?);
-                self.blocks
-                    .push(Block::Heading(usize::from(name.as_bytes()[1] - b'0'), text));
+                let level = usize::from(name.as_bytes()[1] - b'0');
+                self.items.push(Item::Block(Block::Heading(level, text)));
             }
             _ if style.is_box => {
                 self.text(" ", style);
@@ -167,10 +166,11 @@ impl Reader<'_> {
 
     fn end_paragraph(&mut self) {
         if !self.line.trim().is_empty() {
-            self.follows_title = !self.is_line_plain;
-            self.blocks.push(Block::Text(
-                std::mem::take(&mut self.marker) + self.line.trim(),
-            ));
+            self.items.push(Item::Line(Line {
+                text: std::mem::take(&mut self.marker) + self.line.trim(),
+                is_bold: !self.is_line_plain,
+                ..Line::default()
+            }));
         }
         self.line.clear();
         self.is_line_plain = false;
@@ -179,16 +179,16 @@ impl Reader<'_> {
     fn quote(&mut self, quote: ElementRef<'_>, style: &Style) -> Result<(), Error> {
         self.quote_levels -= 1;
         for block in self.inside(quote, style)? {
-            self.blocks.push(match block {
+            self.items.push(Item::Block(match block {
                 // A quoted heading must not head the sender's words below it.
                 Block::Text(text) | Block::Heading(_, text) if !text.is_empty() => {
                     Block::Text(format!("> {}", text.replace('\n', "\n> ")))
                 }
+                Block::Record(record, text) => Block::Record(record, format!("> {text}")),
                 other => other,
-            });
+            }));
         }
         self.quote_levels += 1;
-        self.follows_title = false;
         Ok(())
     }
 

@@ -3,9 +3,11 @@
 //! mail-parser finds the parts. Their bytes are decoded here, because it takes text without a label for
 //! UTF-8 and trusts a wrong label, and many systems send GBK either way.
 
+mod code_pages;
 mod letter;
 pub(super) mod outlook;
 mod rtf;
+mod words;
 
 use std::borrow::Cow;
 
@@ -52,10 +54,18 @@ pub(super) fn has_sender_or_subject(file: &[u8]) -> bool {
 pub(super) fn read(file: &[u8], gaps: &mut Gaps) -> Result<Vec<Block>, Error> {
     let mut blocks = Vec::new();
     let mut bytes = 0;
-    for email in emails(start(file)) {
-        let message = MessageParser::new().parse(email);
-        let message = message.ok_or_else(|| damaged("email", "it has no headers"))?;
-        let letter = letter(&message, gaps)?;
+    let emails = emails(start(file));
+    for (number, email) in (1..).zip(&emails) {
+        let message = MessageParser::new().parse(*email);
+        let message = message.ok_or_else(|| damaged("email", "it has no headers"));
+        let letter = match message.and_then(|message| letter(&message, gaps)) {
+            Ok(letter) => letter,
+            Err(error) if emails.len() == 1 => return Err(error),
+            Err(_) => {
+                gaps.skip_email(number);
+                continue;
+            }
+        };
         bytes = letter::add_bytes(bytes, letter.bytes())?;
         letter.write(&mut blocks)?;
     }
@@ -115,6 +125,7 @@ fn letter(message: &Message<'_>, gaps: &mut Gaps) -> Result<Letter, Error> {
 
     let mut letter = Letter::default();
     if let Some(headers) = headers(message, root) {
+        gaps.add(Gap::Undecodable, undecodable(&headers));
         letter.subject = headers.subject().unwrap_or("").to_owned();
         // The sender of a web archive is the browser that saved it.
         if kind != "multipart/related" || headers.to().is_some() {
@@ -190,6 +201,7 @@ impl Reader<'_> {
             _ if !is_file && part.content_location().is_some() => {}
             _ => {
                 let name = name.unwrap_or("");
+                self.gaps.add(Gap::Undecodable, broken_characters(name));
                 let named = match &*kind {
                     "message/rfc822" => Format::Mail,
                     _ => Format::of(name).unwrap_or_default(),
@@ -241,21 +253,23 @@ fn headers(message: &Message<'_>, part: &MessagePart<'_>) -> Option<Message<'sta
     let range = part.offset_header as usize..part.offset_body as usize;
     let raw = message.raw_message.get(range)?;
     let parsed = MessageParser::new().parse_headers(raw)?;
-    let people = addresses(parsed.from()) + &addresses(parsed.to()) + &addresses(parsed.cc());
-    let texts = [parsed.subject(), parsed.attachment_name(), Some(&people)];
-    if !texts
-        .iter()
-        .flatten()
-        .any(|text| text.contains(char::REPLACEMENT_CHARACTER))
-    {
+    if undecodable(&parsed) == 0 {
         return Some(parsed.into_owned());
     }
     let decoded = encoding::decode_declared(raw, parameter(part, "charset")).ok()?;
-    Some(
-        MessageParser::new()
-            .parse_headers(&decoded.text)?
-            .into_owned(),
-    )
+    let joined = words::join(&decoded.text);
+    Some(MessageParser::new().parse_headers(&joined)?.into_owned())
+}
+
+/// Counts the broken characters in the headers that are shown.
+fn undecodable(headers: &Message<'_>) -> usize {
+    let people = addresses(headers.from()) + &addresses(headers.to()) + &addresses(headers.cc());
+    let texts = [headers.subject(), headers.attachment_name(), Some(&people)];
+    texts.into_iter().flatten().map(broken_characters).sum()
+}
+
+fn broken_characters(text: &str) -> usize {
+    text.matches(char::REPLACEMENT_CHARACTER).count()
 }
 
 /// The bytes of a part, without their transfer encoding.

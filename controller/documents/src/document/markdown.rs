@@ -17,6 +17,8 @@ pub(super) fn to_html(source: &str) -> String {
         | Options::ENABLE_STRIKETHROUGH
         | Options::ENABLE_TASKLISTS
         | Options::ENABLE_FOOTNOTES;
+    let has_table = source.contains("<table");
+    let is_tag = |html: &str| is_tag(html) || (has_table && is_wrapper(html));
     let mut is_html = false;
     let mut cell_end = 0;
     let events = Parser::new_ext(source, options)
@@ -101,7 +103,13 @@ fn row_end(excess: &str) -> Event<'static> {
     Event::Html(format!("<td>{text}</td></tr>").into())
 }
 
-fn is_tag(html: &str) -> bool {
+/// MinerU wraps each table like a page.
+fn is_wrapper(html: &str) -> bool {
+    let inside = html.trim_start().trim_start_matches(['<', '/']);
+    matches!(inside.split([' ', '>']).next(), Some("html" | "body"))
+}
+
+pub(super) fn is_tag(html: &str) -> bool {
     let inside = html.trim_start().trim_start_matches(['<', '/']);
     let (name, rest) = inside
         .split_once([' ', '\n', '/', '>'])

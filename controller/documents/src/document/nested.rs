@@ -45,7 +45,13 @@ pub(super) fn below(titles: &[&str], paragraphs: Vec<Paragraph>, blocks: &mut Ve
         blocks.push(Block::Heading(level, (*title).to_owned()));
     }
     let mut current = String::new();
-    for Paragraph { heading, text, .. } in paragraphs {
+    for Paragraph {
+        heading,
+        text,
+        record,
+        ..
+    } in paragraphs
+    {
         // As captions, their own headings end without another one.
         if heading != current {
             blocks.push(Block::EndCaptions);
@@ -53,7 +59,10 @@ pub(super) fn below(titles: &[&str], paragraphs: Vec<Paragraph>, blocks: &mut Ve
             blocks.extend(levels.map(|(level, title)| Block::Caption(level, title.to_owned())));
             current = heading;
         }
-        blocks.push(Block::Text(text));
+        blocks.push(match record {
+            Some(record) => Block::Record(record, text),
+            None => Block::Text(text),
+        });
     }
     blocks.push(Block::EndCaptions);
 }

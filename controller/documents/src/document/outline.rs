@@ -1,6 +1,6 @@
 //! Turns the blocks that every format is read into, into paragraphs with their headings and pages.
 
-use super::{Error, Paragraph, TEXT_BYTES, script};
+use super::{Error, Paragraph, Record, TEXT_BYTES, script};
 use crate::passage;
 
 /// A longer "heading" is a paragraph in a heading's style. Passages would keep only its end.
@@ -20,6 +20,7 @@ pub(super) enum Block {
     /// Ends all captions. The headings above them stay.
     EndCaptions,
     Text(String),
+    Record(Record, String),
     /// Begins a slide or a scan, which has headings of its own.
     Page(u32),
     /// Begins a page below the current headings.
@@ -40,7 +41,10 @@ pub(super) struct Outline {
 /// Puts blocks on one line, for a cell or a note.
 pub(super) fn flatten(blocks: &[Block]) -> String {
     let texts = blocks.iter().filter_map(|block| match block {
-        Block::Heading(_, text) | Block::Caption(_, text) | Block::Text(text) => Some(text),
+        Block::Heading(_, text)
+        | Block::Caption(_, text)
+        | Block::Text(text)
+        | Block::Record(_, text) => Some(text),
         Block::EndHeading(_) | Block::EndCaptions | Block::Page(_) | Block::NextPage(_) => None,
     });
     let words: Vec<_> = texts.flat_map(|text| text.split_whitespace()).collect();
@@ -54,6 +58,7 @@ impl Outline {
                 self.heading(level, clean(&text))
             }
             Block::Heading(_, text) | Block::Text(text) => self.paragraph(clean(&text)),
+            Block::Record(record, text) => self.record(record, &text),
             Block::Caption(level, text) => {
                 // Even an empty or a long one ends the previous caption of its level.
                 self.end_headings(CAPTION_LEVEL + level)?;
@@ -117,7 +122,22 @@ impl Outline {
         Ok(())
     }
 
+    fn record(&mut self, mut record: Record, text: &str) -> Result<(), Error> {
+        // Cleaning may change the length of the lead, and trims the space after it.
+        if let Some(lead) = text
+            .get(..record.lead as usize)
+            .filter(|lead| !lead.is_empty())
+        {
+            record.lead = clean(lead).len() as u32 + 1;
+        }
+        self.write(clean(text), Some(record))
+    }
+
     fn paragraph(&mut self, text: String) -> Result<(), Error> {
+        self.write(text, None)
+    }
+
+    fn write(&mut self, text: String, record: Option<Record>) -> Result<(), Error> {
         if text.is_empty() {
             return Ok(());
         }
@@ -133,6 +153,8 @@ impl Outline {
             page: self.page,
             text,
             read_by: None,
+            record,
+            subject: None,
         });
         Ok(())
     }

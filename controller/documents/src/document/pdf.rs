@@ -8,8 +8,8 @@
 //! data.
 
 mod aligned;
+mod below;
 mod canvas;
-mod caption;
 mod columns;
 mod complete;
 mod figures;
@@ -39,6 +39,7 @@ use hayro_interpret::hayro_syntax::{DecryptionError, LoadPdfError, Pdf};
 pub(super) use hayro_interpret::kurbo;
 use hayro_interpret::kurbo::Rect;
 
+use super::caption;
 use super::gaps::{Gap, Gaps};
 use super::outline::Block;
 use super::symbols::UNKNOWN;
@@ -49,6 +50,7 @@ use fonts::Fonts;
 use headings::Bookmarks;
 pub(super) use spans::Glyph;
 use spans::Piece;
+pub(super) use spans::is_chinese;
 use story::{Page, Part, Role};
 
 /// A scanner's stamp, or a page number and a running title, has fewer characters.

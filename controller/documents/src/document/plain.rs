@@ -14,6 +14,11 @@ pub(super) fn decode(named: Format, file: &[u8], gaps: &mut Gaps) -> Result<Stri
         .split("<meta")
         .skip(1)
         .find_map(|tag| tag.split_once("charset="));
+    let prolog = head
+        .trim_start()
+        .strip_prefix("<?xml")
+        .and_then(|rest| rest.split("?>").next());
+    let declared = declared.or_else(|| prolog?.split_once("encoding="));
     let label = declared.and_then(|(_, rest)| {
         rest.split(['"', '\'', ' ', '>', '/', ';'])
             .find(|word| !word.is_empty())

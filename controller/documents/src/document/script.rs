@@ -32,6 +32,8 @@ pub(super) struct Look {
     pub is_hidden: bool,
     /// Of one point or less.
     pub is_tiny: bool,
+    /// In half points, if Word states it.
+    pub size: Option<u16>,
     pub is_bold: bool,
     pub colour: Colour,
     pub background: Colour,

@@ -39,7 +39,7 @@ impl Workbook {
             return Ok(());
         }
         for block in &content {
-            if let Block::Text(text) = block {
+            if let Block::Text(text) | Block::Record(_, text) = block {
                 self.bytes += text.len();
             }
         }

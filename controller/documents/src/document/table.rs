@@ -23,7 +23,7 @@ use std::ops::Range;
 use super::Error;
 use super::gaps::Gaps;
 use super::outline::Block;
-pub(super) use words::{is_title, is_unit};
+pub(super) use words::{is_note, is_prose, is_title, is_unit};
 pub(super) use writer::{Context, Writer};
 
 /// As many as Excel has.
@@ -106,7 +106,7 @@ impl Row {
         self.cells.first().map_or("", |cell| &cell.text)
     }
 
-    fn texts(&self) -> impl Iterator<Item = &str> {
+    pub fn texts(&self) -> impl Iterator<Item = &str> {
         self.cells.iter().map(|cell| &*cell.text)
     }
 

@@ -1,15 +1,18 @@
 //! Documents that are written here, and what must be read from them.
 
 mod exports;
+mod headings;
 mod mail;
 mod numbers;
 mod ofd;
 mod office;
 mod pdf;
+mod records;
 mod scan;
 mod sheets;
 mod tables;
 mod text;
+mod xml;
 
 use rand::prelude::*;
 

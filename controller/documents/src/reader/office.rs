@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail};
 
+use super::{TOO_SLOW, is_out_of_time};
 use crate::document::Format;
 
 /// LibreOffice asks with this status to be started again, after it has set up a profile.
@@ -72,6 +73,7 @@ pub(super) fn convert(
     let modern = ending.to_uppercase();
     match fs::read(home.join("input").with_extension(ending)) {
         Ok(converted) if status.success() => Ok(converted),
+        _ if is_out_of_time(status) => bail!(TOO_SLOW),
         _ if matches!(status.code(), Some(0 | 1)) => bail!(
             "LibreOffice cannot open the file: it is damaged or has a password, or LibreOffice {component} is not installed; save it as {modern}"
         ),

@@ -6,7 +6,7 @@ use std::os::fd::RawFd;
 use anyhow::Context;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-use super::{Conversion, MEMORY_BYTES, REFUSED, TIMEOUT, Task, confine, office};
+use super::{CPU_SECONDS, Conversion, MEMORY_BYTES, REFUSED, Task, confine, office};
 use crate::document::{self, Content, Format, TEXT_BYTES, scan};
 use crate::{audio, image};
 
@@ -18,14 +18,15 @@ pub fn main() -> anyhow::Result<()> {
     for (resource, limit) in [
         (Resource::RLIMIT_DATA, MEMORY_BYTES),
         (Resource::RLIMIT_FSIZE, SCRATCH_FILE_BYTES),
-        // It must also end if the controller is killed.
-        (Resource::RLIMIT_CPU, TIMEOUT.as_secs()),
         // The kernel ignores 0 if it passes core files to a program.
         (Resource::RLIMIT_CORE, 1),
     ] {
         let limit = limit.min(getrlimit(resource)?.1);
         setrlimit(resource, limit, limit)?;
     }
+    // The soft limit has a signal of its own, which tells the controller why the process has ended.
+    let seconds = (CPU_SECONDS + 1).min(getrlimit(Resource::RLIMIT_CPU)?.1);
+    setrlimit(Resource::RLIMIT_CPU, seconds.saturating_sub(1), seconds)?;
     close_inherited_files()?;
     let task = serde_json::from_str(&std::env::args().nth(1).context("the task is missing")?)?;
     // A client waits for an image or a recording, but not for a document.
@@ -64,8 +65,10 @@ fn perform(task: Task, mut file: Vec<u8>) -> anyhow::Result<Vec<u8>> {
 
 fn to_json(content: &Content) -> anyhow::Result<Vec<u8>> {
     let json = serde_json::to_vec(content)?;
+    let records = content.paragraphs.iter().filter(|one| one.record.is_some());
+    let marks = records.count() * r#","record":{}"#.len();
     anyhow::ensure!(
-        json.len() <= TEXT_BYTES,
+        json.len() - marks <= TEXT_BYTES,
         document::Error::TooLarge("64 MiB of text")
     );
     Ok(json)

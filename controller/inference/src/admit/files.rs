@@ -257,7 +257,7 @@ fn heading(name: &str) -> String {
 fn plain_text(name: &str, file: &[u8]) -> Option<String> {
     let is_plain = matches!(
         Format::of(name).unwrap_or_default(),
-        Format::Text | Format::Markdown | Format::Csv | Format::Json
+        Format::Text | Format::Markdown | Format::Csv | Format::Json | Format::Xml
     );
     let is_pdf = file
         .windows(5)

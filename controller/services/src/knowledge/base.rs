@@ -185,13 +185,14 @@ impl Base {
         }
     }
 
-    /// Whether `reindex` would read any of its oldest documents again. It comes to those last.
+    /// Whether any of its oldest documents needs `reindex`, which comes to those last.
     pub async fn needs_reindex(&self, knowledge: &Knowledge) -> Result<bool, Error> {
-        if self.space.is_none() && self.label.edition >= readings::edition(knowledge) {
+        let least = readings::needed_edition(knowledge);
+        if self.space.is_none() && self.label.edition >= least {
             return Ok(false);
         }
         for one in self.oldest(knowledge) {
-            match readings::is_outdated(knowledge, self, &one.reading).await {
+            match readings::is_outdated(knowledge, self, &one.reading, least).await {
                 Ok(false) | Err(Error::UnknownItem { .. }) => {}
                 verdict => return verdict,
             }

@@ -125,7 +125,11 @@ fn fitting(found: Vec<Source>, served: &Served) -> Vec<Source> {
 
 /// All that the model reads of a source.
 fn passage(source: &Source) -> String {
-    format!("{}\n{}", source.filename, source.passage.titled())
+    let (name, text) = (&source.filename, source.passage.titled());
+    match source.passage.subject.as_deref() {
+        None | Some("") => format!("{name}\n{text}"),
+        Some(subject) => format!("{name} (document: {subject})\n{text}"),
+    }
 }
 
 fn entry(number: usize, passage: &str) -> String {
@@ -141,7 +145,7 @@ fn texts(source: &mut Source) -> impl Iterator<Item = &mut String> {
             Value::String(text) => Some(text),
             _ => None,
         });
-    attributes.chain([
+    attributes.chain(&mut source.passage.subject).chain([
         &mut source.filename,
         &mut source.passage.heading,
         &mut source.passage.text,

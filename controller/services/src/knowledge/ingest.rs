@@ -18,6 +18,7 @@ use izar_inference::request_context::RequestContext;
 use izar_state::access::policy::Operation;
 use izar_state::items::{Item, Kind};
 
+use super::readings::WITH_SUBJECTS;
 use super::scans::Scanner;
 use super::{Base, Document, Knowledge, Outcome, Store, file_of};
 
@@ -92,8 +93,11 @@ pub async fn ingest(knowledge: &Knowledge, document: &Item) -> Result<(), Error>
             },
             memory,
         ) = read(knowledge, document, &base.label, &label).await?;
+        let has_subjects = label.edition >= Some(WITH_SUBJECTS);
         let (passages, memory) = threads
-            .run_in_background(tenant, move || split(paragraphs, size, &served, memory))
+            .run_in_background(tenant, move || {
+                split(paragraphs, size, has_subjects, &served, memory)
+            })
             .await?;
         let embedded = embed(knowledge, &mandate, &base, passages).await?;
         let (content, _memory) = threads
@@ -173,22 +177,33 @@ async fn read(
 
 /// Returns the passages. `memory` then pays for them, for their vectors, and for the stored form of both.
 fn split(
-    paragraphs: Vec<Paragraph>,
+    mut paragraphs: Vec<Paragraph>,
     size: Size,
+    has_subjects: bool,
     served: &Served,
     mut memory: Charge,
 ) -> Result<(Vec<Passage>, Charge), Error> {
     memory.keep(paragraphs.iter().map(bytes).sum());
+    // Older controllers must search and mask the passages as this one does.
+    if !has_subjects {
+        paragraphs.iter_mut().for_each(|one| one.record = None);
+    }
     let mut passages = Vec::new();
-    passage::split(&paragraphs, size, &|text| count(served, text), |passage| {
-        if passages.len() == PASSAGE_LIMIT {
-            let message = format!("the file has more than {PASSAGE_LIMIT} passages; split it");
-            return Err(Error::invalid("file", message));
-        }
-        memory.reserve(bytes(&passage))?;
-        passages.push(passage);
-        Ok(())
-    })?;
+    passage::split(
+        &paragraphs,
+        size,
+        &|text| count(served, text),
+        |mut passage| {
+            passage.subject = passage.subject.filter(|_| has_subjects);
+            if passages.len() == PASSAGE_LIMIT {
+                let message = format!("the file has more than {PASSAGE_LIMIT} passages; split it");
+                return Err(Error::invalid("file", message));
+            }
+            memory.reserve(bytes(&passage))?;
+            passages.push(passage);
+            Ok(())
+        },
+    )?;
     drop(paragraphs);
 
     let texts = passages.iter().map(bytes).sum();
@@ -241,5 +256,6 @@ pub fn count(served: &Served, text: &str) -> usize {
 
 fn bytes(paragraph: &Paragraph) -> usize {
     let model = paragraph.read_by.as_ref().map_or(0, String::len);
-    size_of::<Paragraph>() + paragraph.heading.len() + paragraph.text.len() + model
+    let subject = paragraph.subject.as_ref().map_or(0, String::len);
+    size_of::<Paragraph>() + paragraph.heading.len() + paragraph.text.len() + model + subject
 }

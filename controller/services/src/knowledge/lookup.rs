@@ -193,9 +193,16 @@ impl Lookup<'_> {
             let [previous, next] =
                 [embedded::previous(before), embedded::next(after)].map(|other| {
                     let same_section = other.filter(|other| other.heading == passage.heading);
-                    same_section.map(|other| other.text).unwrap_or_default()
+                    same_section.unwrap_or_default()
                 });
-            passage.text = complete_passage(&list, &previous, &passage.text, &next);
+            let (lead, own) = passage.lead_and_text();
+            let own = complete_passage(
+                &list,
+                previous.lead_and_text().1,
+                own,
+                next.lead_and_text().1,
+            );
+            passage.text = [lead, &own].concat();
             Ok(passage)
         })
         .await?

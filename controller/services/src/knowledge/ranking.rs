@@ -93,7 +93,11 @@ pub async fn rerank(
         return Ok(found);
     }
 
-    texts.extend(found.iter().map(|source| source.passage.titled()));
+    texts.extend(
+        found
+            .iter()
+            .map(|source| source.passage.reranked(&source.filename)),
+    );
     let logits = knowledge
         .inference
         .vectors(caller, ctx, name.as_str(), Wanted::Rankings, texts)

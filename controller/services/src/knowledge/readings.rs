@@ -16,13 +16,28 @@ use super::{Base, Document, Knowledge, Outcome, Store};
 
 /// The feature level of each edition, newest first. Add one when the readers have improved so much that stored
 /// documents are worth reading again. What version 0.1.0 stored has no edition, and keeps its texts and scores.
-const EDITIONS: [(u16, u16); 2] = [(level::THIRD, 2), (level::SECOND, 1)];
+const EDITIONS: [(u16, u16); 3] = [
+    (level::FOURTH, WITH_SUBJECTS),
+    (level::THIRD, 2),
+    (level::SECOND, 1),
+];
+
+/// From this edition on, a passage knows its document and its record.
+pub(super) const WITH_SUBJECTS: u16 = 3;
+
+/// Earlier editions may have misread tables, so their documents ask for `reindex`. Later ones only gain from it.
+const SOUND: u16 = 2;
 
 /// The edition of a new store: the newest one that every controller can read and search.
 pub fn edition(knowledge: &Knowledge) -> Option<u16> {
     let level = knowledge.raft.state().read(State::usable_level);
     let usable = EDITIONS.iter().find(|(needed, _)| level >= *needed);
     usable.map(|(_, edition)| *edition)
+}
+
+/// The edition below which a document needs `reindex`.
+pub(super) fn needed_edition(knowledge: &Knowledge) -> Option<u16> {
+    edition(knowledge).min(Some(SOUND))
 }
 
 /// The edition of a document that is added to a store. It has none until an old store is reindexed.
@@ -50,7 +65,7 @@ pub fn ending(knowledge: &Knowledge, original: &Item) -> Option<Item> {
         .read(|state| state.ending(&state.current_reading(original)))
 }
 
-/// Whether the reading that counts would gain from being repeated.
+/// Whether the reading that counts should be repeated.
 pub async fn needs_repeating(
     knowledge: &Knowledge,
     base: &Base,
@@ -60,14 +75,15 @@ pub async fn needs_repeating(
         .raft
         .state()
         .read(|state| state.current_reading(original));
-    is_outdated(knowledge, base, &reading).await
+    is_outdated(knowledge, base, &reading, needed_edition(knowledge)).await
 }
 
-/// Whether a reading is of an earlier edition, or has the vectors of an earlier model.
+/// Whether a reading is of an edition before `least`, or has the vectors of an earlier model.
 pub(super) async fn is_outdated(
     knowledge: &Knowledge,
     base: &Base,
     reading: &Item,
+    least: Option<u16>,
 ) -> Result<bool, Error> {
     let label: Document = knowledge.items.label(reading).await?;
     let passages = knowledge
@@ -75,7 +91,7 @@ pub(super) async fn is_outdated(
         .ending(reading)
         .filter(|item| item.kind == Kind::Passages);
     Ok(match passages {
-        _ if label.edition < edition(knowledge) => true,
+        _ if label.edition < least => true,
         Some(passages) => Outcome::of(knowledge, &passages).await?.space != base.space,
         None => false,
     })
@@ -95,7 +111,7 @@ pub async fn begin(
     let has_failed = items
         .ending(newest)
         .is_some_and(|ending| ending.kind == Kind::Failure);
-    if !has_failed && !is_outdated(knowledge, base, newest).await? {
+    if !has_failed && !is_outdated(knowledge, base, newest, edition(knowledge)).await? {
         return Ok(());
     }
     let label = Document {

@@ -186,6 +186,14 @@ fn result(source: &Source) -> Value {
         "file_id": format!("{FILE}{}", source.file), "filename": source.filename, "score": source.score,
         "attributes": source.attributes, "heading": source.passage.heading, "page": source.passage.page,
     });
+    if let Some(subject) = source
+        .passage
+        .subject
+        .as_deref()
+        .filter(|text| !text.is_empty())
+    {
+        result["subject"] = subject.into();
+    }
     if let Some(reranked) = source.reranked {
         result["reranked"] = reranked.into();
     }
@@ -247,12 +255,7 @@ mod tests {
             score: 1.0,
             is_titled: false,
             reranked: None,
-            passage: Passage {
-                heading: String::new(),
-                page: None,
-                read_by: None,
-                text: String::new(),
-            },
+            passage: Passage::default(),
         };
         let cited = |text| {
             let all = annotations(text, &[source(1), source(2), source(1)]);

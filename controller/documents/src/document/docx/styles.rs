@@ -9,13 +9,21 @@ use crate::document::package::Xml;
 use crate::document::script::{Look, Script};
 use crate::document::symbols::SymbolFont;
 
-pub(super) struct Styles<'a>(HashMap<&'a str, Node<'a, 'a>>);
+/// The size of text for which a document states none, in half points.
+const DEFAULT_SIZE: u16 = 20;
+
+pub(super) struct Styles<'a> {
+    by_id: HashMap<&'a str, Node<'a, 'a>>,
+    /// The size of text without a style, in half points.
+    pub size: u16,
+}
 
 #[derive(Default)]
 pub(super) struct ParagraphStyle {
     pub id: String,
     pub look: Look,
     pub heading: Option<usize>,
+    pub keeps_with_next: bool,
     /// The list that numbers it, and its level there.
     pub list: Option<u32>,
     pub level: Option<usize>,
@@ -23,11 +31,21 @@ pub(super) struct ParagraphStyle {
 
 impl<'a> Styles<'a> {
     pub fn new(root: Node<'a, 'a>) -> Self {
-        Self(
-            root.all("style")
+        let is_normal = |style: &Node<'_, '_>| {
+            style.is_set("default") && style.attr("type") == Some("paragraph")
+        };
+        let mut defaults = root
+            .all("style")
+            .filter(is_normal)
+            .chain(root.child("docDefaults"));
+        let size = defaults.find_map(|style| style.below("sz")?.number("val"));
+        Self {
+            by_id: root
+                .all("style")
                 .filter_map(|style| Some((style.attr("styleId")?, style)))
                 .collect(),
-        )
+            size: size.unwrap_or(DEFAULT_SIZE),
+        }
     }
 
     pub fn paragraph(
@@ -90,8 +108,9 @@ impl<'a> Styles<'a> {
 
     /// A style's ancestors, then the style itself.
     fn lineage(&self, id: &str) -> impl Iterator<Item = Node<'a, 'a>> {
-        let styles =
-            std::iter::successors(self.0.get(id), |style| self.0.get(style.value("basedOn")?));
+        let styles = std::iter::successors(self.by_id.get(id), |style| {
+            self.by_id.get(style.value("basedOn")?)
+        });
         // Styles may be based on each other in a cycle.
         let mut seen = HashSet::new();
         styles
@@ -107,6 +126,7 @@ impl ParagraphStyle {
     fn apply(&mut self, properties: Option<Node<'_, '_>>) {
         let Some(properties) = properties else { return };
         self.look.background = shading(properties).unwrap_or(self.look.background);
+        self.keeps_with_next = properties.flag("keepNext").unwrap_or(self.keeps_with_next);
         if let Some(level) = properties
             .child("outlineLvl")
             .and_then(|level| level.number::<usize>("val"))
@@ -154,6 +174,10 @@ pub(super) fn with(mut look: Look, properties: Option<Node<'_, '_>>) -> Look {
     };
     look.is_bold = properties.flag("b").unwrap_or(look.is_bold);
     look.is_hidden = properties.flag("vanish").unwrap_or(look.is_hidden);
+    look.size = properties
+        .child("sz")
+        .and_then(|size| size.number("val"))
+        .or(look.size);
     look.is_tiny = properties
         .value("sz")
         .map_or(look.is_tiny, |size| matches!(size, "1" | "2"));

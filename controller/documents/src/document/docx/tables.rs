@@ -5,19 +5,16 @@ use roxmltree::Node;
 use super::{Reader, styles};
 use crate::document::Error;
 use crate::document::colour::Colour;
-use crate::document::outline::{Block, flatten};
+use crate::document::flow::Item;
+use crate::document::outline::flatten;
 use crate::document::package::Xml;
-use crate::document::table::{Cell, Row, Writer};
+use crate::document::table::{Cell, Row};
 
 /// No text fits into a narrower column: 3 mm, in twentieths of a point.
 const SLIVER_WIDTH: u32 = 170;
 
 impl Reader<'_> {
-    pub(super) fn table(
-        &mut self,
-        node: Node<'_, '_>,
-        blocks: &mut Vec<Block>,
-    ) -> Result<(), Error> {
+    pub(super) fn table(&mut self, node: Node<'_, '_>, items: &mut Vec<Item>) -> Result<(), Error> {
         let mut nodes = wrapped(node, "tr");
         nodes.retain(|row| {
             row.child("trPr")
@@ -26,23 +23,22 @@ impl Reader<'_> {
         // A table of one column is a frame around ordinary text.
         if nodes.iter().all(|row| wrapped(*row, "tc").len() == 1) {
             for row in nodes {
-                blocks.extend(self.blocks(row)?);
+                self.items(row, items)?;
             }
             return Ok(());
         }
 
-        let mut writer = Writer::below_titles(blocks, self.follows_bold);
         let mut rows: Vec<Row> = Vec::new();
         for node in nodes {
             rows.push(self.row(node, rows.last())?);
         }
         self.apply_style(node, &mut rows);
         close_slivers(node, &mut rows);
-        for row in rows {
-            writer.push(row, blocks, self.gaps)?;
-        }
-        self.follows_bold = false;
-        writer.finish(blocks, self.gaps).map(drop)
+        items.push(Item::Table {
+            rows,
+            has_caption: false,
+        });
+        Ok(())
     }
 
     fn row(&mut self, node: Node<'_, '_>, above: Option<&Row>) -> Result<Row, Error> {

@@ -4,10 +4,11 @@ use scraper::ElementRef;
 
 use super::styles::Style;
 use super::{Reader, number};
-use crate::document::Error;
 use crate::document::colour::Colour;
+use crate::document::flow::Item;
 use crate::document::outline::flatten;
-use crate::document::table::{Cell, Row, Writer};
+use crate::document::table::{Cell, Row};
+use crate::document::{Error, TEXT_BYTES};
 
 impl Reader<'_> {
     pub(super) fn table(&mut self, element: ElementRef<'_>, style: &Style) -> Result<(), Error> {
@@ -18,15 +19,17 @@ impl Reader<'_> {
             |child: &ElementRef<'_>| matches!(child.value().name(), "thead" | "tbody" | "tfoot");
         let (mut groups, others): (Vec<_>, Vec<_>) = element.child_elements().partition(is_group);
         groups.sort_by_key(|group| group.value().name() == "tfoot");
+        let before = self.items.len();
         for other in others {
-            let (style, before) = (self.styles.apply(other, style), self.blocks.len());
+            let style = self.styles.apply(other, style);
             self.element(other, &style)?;
             self.end_paragraph();
-            // Only a caption has text.
-            self.follows_title |= self.blocks.len() > before;
         }
+        // Only a caption has text.
+        let has_caption = self.items.len() > before;
 
-        let mut writer = Writer::below_titles(&mut self.blocks, self.follows_title);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
         for group in groups {
             let group_style = self.styles.apply(group, style);
             let mut spanning = Vec::new();
@@ -38,12 +41,17 @@ impl Reader<'_> {
                 let mut row = self.row(row, &row_style, style.look.background, &mut spanning)?;
                 row.is_head |= group.value().name() == "thead";
                 if !row_style.is_removed {
-                    writer.push(row, &mut self.blocks, self.gaps)?;
+                    // Cells that reach down are copied into each row.
+                    bytes += row.texts().map(str::len).sum::<usize>();
+                    if bytes > TEXT_BYTES {
+                        return Err(Error::TooLarge("64 MiB of text"));
+                    }
+                    rows.push(row);
                 }
             }
         }
-        self.follows_title = false;
-        writer.finish(&mut self.blocks, self.gaps).map(drop)
+        self.items.push(Item::Table { rows, has_caption });
+        Ok(())
     }
 
     /// `spanning` has the cells that reach down from earlier rows, and how many rows each has left.

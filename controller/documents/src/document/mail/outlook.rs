@@ -7,8 +7,10 @@ use std::collections::HashSet;
 use std::io::{Cursor, Read};
 
 use cfb::CompoundFile;
+use encoding_rs::{Encoding, WINDOWS_1252};
 use mail_parser::DateTime;
 
+use super::code_pages::{self, code_page};
 use super::letter::{self, Letter};
 use super::rtf;
 use crate::document::gaps::{Gap, Gaps};
@@ -31,8 +33,11 @@ const ATTACHED_DATA: &str = "3701";
 /// The long name of a file, its short name, and the name that is shown.
 const ATTACHED_NAMES: [&str; 3] = ["3707", "3704", "3001"];
 const CONTENT_ID: &str = "3712";
-/// With its type.
+/// With their types.
 const SENT_AT: u32 = 0x0039_0040;
+const CODE_PAGE: u32 = 0x3ffd_0003;
+const TRANSPORT_CODE_PAGE: u32 = 0x3fde_0003;
+const LOCALE: u32 = 0x3ff1_0003;
 
 /// Windows counts from 1601, in steps of 100 ns.
 const SECONDS_BEFORE_1970: i64 = 11_644_473_600;
@@ -126,7 +131,8 @@ impl Storage<'_> {
             None => {
                 let narrow = self.stream(&format!("{folder}/{STREAM}{id}001E"), gaps);
                 let bytes = narrow.or_else(|| self.binary(folder, id, gaps))?;
-                letter::decode(bytes.strip_suffix(b"\0").unwrap_or(&bytes), None, gaps)
+                let stated = self.encoding(folder, id);
+                decode(bytes.strip_suffix(b"\0").unwrap_or(&bytes), stated, gaps)
             }
         };
         Some(text.trim_end_matches('\0').to_owned()).filter(|text| !text.is_empty())
@@ -136,15 +142,34 @@ impl Storage<'_> {
         self.stream(&format!("{folder}/{STREAM}{id}0102"), gaps)
     }
 
+    /// The encoding of a text that is not in UTF-16. An attachment has that of its message.
+    fn encoding(&mut self, folder: &str, id: &str) -> Option<&'static Encoding> {
+        let attachment = folder
+            .rsplit_once('/')
+            .filter(|(_, last)| last.starts_with("__attach"));
+        let message = attachment.map_or(folder, |(message, _)| message);
+        let mut number = |tag| self.number(message, tag).map(|value| value as i32);
+        if id == HTML_BODY {
+            return code_page(number(TRANSPORT_CODE_PAGE)?);
+        }
+        let own = number(CODE_PAGE).and_then(code_page);
+        own.or_else(|| code_pages::of_transport(number(TRANSPORT_CODE_PAGE)?))
+            .or_else(|| code_pages::of_locale(number(LOCALE)?))
+    }
+
     /// After a header, each property has 16 bytes: its id and type, flags, and its value.
-    fn date(&mut self, folder: &str) -> Option<String> {
+    fn number(&mut self, folder: &str, tag: u32) -> Option<i64> {
         let bytes = self.stream(&format!("{folder}/{PROPERTIES}"), &mut Gaps::default())?;
         let header = if folder.is_empty() { 32 } else { 24 };
         let (entries, _) = bytes.get(header..)?.as_chunks::<16>();
         let entry = entries
             .iter()
-            .find(|entry| entry.starts_with(&SENT_AT.to_le_bytes()))?;
-        let steps = i64::from_le_bytes(*entry.last_chunk()?);
+            .find(|entry| entry.starts_with(&tag.to_le_bytes()))?;
+        Some(i64::from_le_bytes(*entry.last_chunk()?))
+    }
+
+    fn date(&mut self, folder: &str) -> Option<String> {
+        let steps = self.number(folder, SENT_AT)?;
         let date = DateTime::from_timestamp(steps / STEPS_PER_SECOND - SECONDS_BEFORE_1970);
         date.is_valid().then(|| date.to_rfc3339())
     }
@@ -154,6 +179,15 @@ impl Storage<'_> {
         let result = self.0.open_stream(path).ok()?.read_to_end(&mut bytes);
         gaps.add(Gap::DamagedParts, result.is_err().into());
         result.ok().map(|_| bytes)
+    }
+}
+
+/// A stated encoding outranks a guess if the bytes fit it, unless it is only Windows' default.
+fn decode(bytes: &[u8], stated: Option<&'static Encoding>, gaps: &mut Gaps) -> String {
+    let trusted = stated.filter(|stated| *stated != WINDOWS_1252 && str::from_utf8(bytes).is_err());
+    match trusted.and_then(|one| one.decode_without_bom_handling_and_without_replacement(bytes)) {
+        Some(text) => text.replace("\r\n", "\n"),
+        None => letter::decode(bytes, stated.map(Encoding::name), gaps),
     }
 }
 

@@ -6,6 +6,8 @@ use std::collections::HashMap;
 
 use encoding_rs::{BIG5, EUC_KR, Encoding, GBK, SHIFT_JIS, WINDOWS_1252};
 
+use super::code_pages::code_page;
+
 /// Compressed data may refer to this text as if it came before it.
 const PRELUDE: &[u8] = b"{\\rtf1\\ansi\\mac\\deff0\\deftab720{\\fonttbl;}{\\f0\\fnil \\froman \\fswiss \
     \\fmodern \\fscript \\fdecor MS Sans SerifSymbolArialTimes New RomanCourier{\\colortbl\\red0\\green0\
@@ -187,17 +189,6 @@ fn take<'a>(rest: &mut &'a [u8], is_taken: impl Fn(&u8) -> bool) -> &'a str {
     let (taken, after) = rest.split_at(rest.iter().take_while(|byte| is_taken(byte)).count());
     *rest = after;
     str::from_utf8(taken).unwrap_or("")
-}
-
-fn code_page(number: i32) -> Option<&'static Encoding> {
-    match number {
-        932 => Some(SHIFT_JIS),
-        936 => Some(GBK),
-        949 => Some(EUC_KR),
-        950 => Some(BIG5),
-        65001 => Some(encoding_rs::UTF_8),
-        _ => Encoding::for_label(format!("windows-{number}").as_bytes()),
-    }
 }
 
 fn character_set(number: i32) -> Option<&'static Encoding> {

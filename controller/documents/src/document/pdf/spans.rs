@@ -420,6 +420,6 @@ fn is_marker(word: &str) -> bool {
 }
 
 /// Also Japanese, and the punctuation of both.
-pub(super) fn is_chinese(c: char) -> bool {
+pub fn is_chinese(c: char) -> bool {
     matches!(c, '\u{2e80}'..='\u{9fff}' | '\u{ff01}'..='\u{ff0f}' | '\u{ff1a}'..='\u{ff60}' | '\u{20000}'..='\u{3ffff}')
 }

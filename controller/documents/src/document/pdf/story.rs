@@ -8,14 +8,15 @@ use std::collections::HashMap;
 use hayro_interpret::kurbo::Rect;
 
 use super::spans::{self, Piece};
-use super::{caption, headings};
+use super::{below, caption, headings};
 use crate::document::Error;
 use crate::document::gaps::Gaps;
+use crate::document::headings::{has_number, is_chapter};
 use crate::document::outline::{Block, HEADING_CHARS};
 use crate::document::table::{self, Context, Table};
 
 /// The share of a page, at its top and at its bottom, that running titles are in.
-const MARGIN: f64 = 0.085;
+pub(super) const MARGIN: f64 = 0.085;
 
 /// The same for those that are known by being repeated.
 const WIDE_MARGIN: f64 = 0.15;
@@ -51,16 +52,22 @@ pub(super) enum Role {
     Heading(usize),
     /// The title or the unit of the next table.
     Caption(usize),
+    /// A caption that heads nothing after it. It heads the table above it if that is sure.
+    Below {
+        is_sure: bool,
+    },
 }
 
 /// Where a part is: its page, and its place on that.
-type Place = (usize, usize);
+pub(super) type Place = (usize, usize);
 
 #[derive(Default)]
 struct Writer {
     blocks: Vec<Block>,
     /// The tables that continue the one before them, in order.
     continued: Vec<Place>,
+    /// The captions that stand below their tables, by the place of the table.
+    below: HashMap<Place, String>,
     /// Those of the next table, with their levels.
     captions: Vec<(usize, String)>,
     last_table: (Context, Vec<(usize, String)>),
@@ -72,6 +79,7 @@ pub(super) fn write(
     gaps: &mut Gaps,
 ) -> Result<Vec<Block>, Error> {
     mark_running_titles(&mut pages);
+    below::mark(&mut pages);
     pages.iter_mut().for_each(Page::mark_captions);
     headings::mark(&mut pages, bookmarks);
     for at in 1..pages.len() {
@@ -82,6 +90,7 @@ pub(super) fn write(
     let continued = continue_tables(&mut pages);
 
     let mut writer = Writer {
+        below: below::by_table(&pages, &continued),
         continued,
         ..Writer::default()
     };
@@ -117,12 +126,15 @@ impl Writer {
                     above.push(Block::Text(piece.text))
                 }
                 (None, Role::Aside) => below.push(Block::Text(piece.text)),
-                (None, Role::Body) => self.blocks.push(Block::Text(piece.text)),
+                (None, Role::Below { is_sure: true }) if shortened(&piece.text).is_none() => {}
+                (None, Role::Body | Role::Below { .. }) => {
+                    self.blocks.push(Block::Text(piece.text))
+                }
             }
         }
 
         // Under other headings than the text next to it, a page number would be a passage of its own.
-        let is_text = |block: &Block| matches!(block, Block::Text(_));
+        let is_text = |block: &Block| matches!(block, Block::Text(_) | Block::Record(..));
         let written = &self.blocks[start..];
         let first = start + written.iter().position(is_text).unwrap_or(0);
         let end = start + written.iter().rposition(is_text).map_or(0, |last| last + 1);
@@ -133,6 +145,9 @@ impl Writer {
 
     fn table(&mut self, mut table: Table, place: Place, gaps: &mut Gaps) -> Result<(), Error> {
         let mut captions = std::mem::take(&mut self.captions);
+        if let Some(title) = self.below.remove(&place) {
+            captions.insert(0, (1, shortened(&title).unwrap_or(title)));
+        }
         if self.continued.binary_search(&place).is_ok() {
             let (context, earlier) = std::mem::take(&mut self.last_table);
             table.context = context;
@@ -166,7 +181,7 @@ impl Part {
 }
 
 impl Page {
-    fn is_in_margin(&self, piece: &Piece, share: f64) -> bool {
+    pub fn is_in_margin(&self, piece: &Piece, share: f64) -> bool {
         !piece
             .area
             .overlaps(self.area.inflate(0.0, -share * self.area.height()))
@@ -190,7 +205,7 @@ impl Page {
                 let is_named = distance < 2
                     && text.ends_with('表')
                     && table::is_title(text)
-                    && !headings::has_number(text);
+                    && !has_number(text);
                 if is_named || (caption::is_title(text) && (distance == 0 || !text.ends_with('.')))
                 {
                     part.role = Role::Caption(1);
@@ -270,7 +285,7 @@ fn mark_running_titles(pages: &mut [Page]) {
                 continue;
             }
             // Further in, numbered chapters would look the same.
-            let is_outer = page.is_in_margin(&part.piece, MARGIN) && !headings::is_chapter(text);
+            let is_outer = page.is_in_margin(&part.piece, MARGIN) && !is_chapter(text);
             let key = text.replace(|c: char| is_outer && c.is_ascii_digit(), "");
             let is_repeated = |&(other_at, other): &Place| {
                 let other = &pages[other_at].parts[other].piece;
@@ -305,7 +320,7 @@ fn continue_tables(pages: &mut [Page]) -> Vec<Place> {
                 let is_between = match role {
                     Role::Body => !piece.area.overlaps(body) || is_page_note(&piece.text),
                     Role::Aside | Role::Caption(2) => true,
-                    Role::Heading(_) | Role::Caption(_) => false,
+                    Role::Heading(_) | Role::Caption(_) | Role::Below { .. } => false,
                 };
                 open = open.filter(|_| is_between);
                 continue;
@@ -352,7 +367,7 @@ fn shortened(title: &str) -> Option<String> {
 }
 
 /// Such as "Page 2 of 9" or "续表".
-fn is_page_note(text: &str) -> bool {
+pub(super) fn is_page_note(text: &str) -> bool {
     if text.len() > 120 || text.ends_with('。') {
         return false;
     }

@@ -5,6 +5,7 @@
 use super::head::Above;
 use super::words::{self, NUMERALS};
 use super::{Cell, Row};
+use crate::document::caption;
 use crate::document::outline::Block;
 
 /// Lower levels are for what stands above a table.
@@ -56,6 +57,12 @@ impl Captions {
             }
         }
         self.show(blocks);
+    }
+
+    pub fn has_numbered_title(&self) -> bool {
+        self.titles
+            .iter()
+            .any(|title| caption::is_title(&title.text))
     }
 
     /// Forgets all that the previous table had.

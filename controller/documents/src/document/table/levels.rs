@@ -89,6 +89,10 @@ fn continues(upper: &Row, lower: &Row, body: &Body<'_>, shares_emphasis: bool) -
             || evidence::are_peers(lower, body.0[0]);
         return has_one_corner || subdivides || (!is_record && (lower.is_head || has_names()));
     }
+    // Beside a merged corner, a name may look like a value, as `减：库存股` does.
+    if is_merged && subdivides && body.contrast(lower) > 1 {
+        return true;
+    }
     if body.has_values(lower) || evidence::has_placeholder(lower) {
         return false;
     }

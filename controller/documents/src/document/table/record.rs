@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use super::head::Head;
 use super::{Cell, Error, Row, words};
 use crate::document::TEXT_BYTES;
+use crate::document::gaps::Gaps;
+use crate::document::record::check_names;
 
 /// A row with names, and whether they look wrong.
 pub(super) struct Named {
@@ -26,7 +28,8 @@ pub(super) fn by_place(row: &Row, columns: &BTreeSet<usize>) -> String {
 }
 
 /// For a row in which labels and values alternate.
-pub(super) fn by_label(row: &Row) -> String {
+pub(super) fn by_label(row: &Row, gaps: &mut Gaps) -> String {
+    check_names(row.texts().step_by(2).collect(), gaps);
     let (pairs, _) = row.cells.as_chunks();
     let pair = |[label, value]: &[Cell; 2]| {
         format!(
@@ -38,7 +41,12 @@ pub(super) fn by_label(row: &Row) -> String {
     pairs.iter().map(pair).collect::<Vec<_>>().join("; ")
 }
 
-pub(super) fn by_name(row: &Row, head: &Head, columns: &BTreeSet<usize>) -> Result<Named, Error> {
+pub(super) fn by_name(
+    row: &Row,
+    head: &Head,
+    columns: &BTreeSet<usize>,
+    gaps: &mut Gaps,
+) -> Result<Named, Error> {
     if row.cells.iter().any(|cell| straddles(cell, &head.levels)) {
         return Ok(Named {
             text: by_place(row, columns),
@@ -52,6 +60,7 @@ pub(super) fn by_name(row: &Row, head: &Head, columns: &BTreeSet<usize>) -> Resu
         .min()
         .unwrap_or(0);
     let mut text = String::new();
+    let mut names = Vec::with_capacity(row.cells.len());
     let mut is_doubtful = false;
     for cell in &row.cells {
         if !text.is_empty() {
@@ -66,6 +75,7 @@ pub(super) fn by_name(row: &Row, head: &Head, columns: &BTreeSet<usize>) -> Resu
                 is_doubtful = true;
             }
             is_doubtful |= text[start..] == cell.text && !words::is_number(&cell.text);
+            names.push(start..text.len());
             text += ": ";
         }
         text += &cell.text;
@@ -74,6 +84,7 @@ pub(super) fn by_name(row: &Row, head: &Head, columns: &BTreeSet<usize>) -> Resu
             return Err(Error::TooLarge("64 MiB of text"));
         }
     }
+    check_names(names.into_iter().map(|name| &text[name]).collect(), gaps);
     Ok(Named { text, is_doubtful })
 }
 

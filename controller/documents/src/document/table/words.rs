@@ -76,11 +76,24 @@ pub fn is_title(text: &str) -> bool {
 }
 
 /// Whether a text is a sentence or a note, or too long for a heading.
-pub(super) fn is_prose(text: &str) -> bool {
-    let notes = ["注：", "注:", "备注", "说明：", "Note", "Source", "*"];
-    text.chars().count() > 100
-        || text.contains('。')
-        || notes.iter().any(|note| text.starts_with(note))
+pub fn is_prose(text: &str) -> bool {
+    text.chars().count() > 100 || text.contains('。') || is_note(text)
+}
+
+/// Whether a text begins like a note below a table.
+pub fn is_note(text: &str) -> bool {
+    let notes = [
+        "注：",
+        "注:",
+        "备注",
+        "说明：",
+        "资料来源",
+        "数据来源",
+        "Note",
+        "Source",
+        "*",
+    ];
+    notes.iter().any(|note| text.starts_with(note))
 }
 
 /// Whether a text is a usual name of a column or a field.

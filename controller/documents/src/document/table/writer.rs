@@ -8,7 +8,8 @@ use super::head::{Above, Basis, Head, Verdict, first, later};
 use super::{COLUMNS, Cell, Row, labels, levels, numbers, record, words};
 use crate::document::gaps::{Gap, Gaps};
 use crate::document::outline::Block;
-use crate::document::{Error, TEXT_BYTES};
+use crate::document::record::row_block;
+use crate::document::{Error, TEXT_BYTES, caption};
 
 /// As many as Excel has. Each costs memory, however short it is.
 const ROWS: usize = 1 << 20;
@@ -161,7 +162,13 @@ impl Writer {
             if self.lone.len() == LONE_ROWS {
                 self.write_notes(blocks);
             }
+            let may_be_below = self.may_be_caption_below(&cell, rows);
             self.lone.push(cell);
+            if may_be_below {
+                self.write_notes(blocks);
+                self.end_table();
+                self.context.captions.show(blocks);
+            }
             return Ok(1);
         }
 
@@ -197,10 +204,10 @@ impl Writer {
         match self.context.head.as_ref().and_then(|head| head.split(row)) {
             Some(halves) => {
                 for half in halves {
-                    blocks.push(Block::Text(self.record(&[half], gaps)?));
+                    blocks.push(row_block(self.record(&[half], gaps)?));
                 }
             }
-            None => blocks.push(Block::Text(self.record(rows, gaps)?)),
+            None => blocks.push(row_block(self.record(rows, gaps)?)),
         }
         (self.above.gap, self.above.title, self.above.head) = (false, false, false);
         Ok(1)
@@ -228,6 +235,18 @@ impl Writer {
             return None;
         }
         Some(cell.clone())
+    }
+
+    /// Whether the first row may be the caption of the table above it, which has none yet.
+    fn may_be_caption_below(&self, cell: &Cell, rows: &[Row]) -> bool {
+        let is_nearer_to_next =
+            self.above.gap && rows.get(1).is_some_and(|next| !next.cells.is_empty());
+        self.context.head.is_some()
+            && !self.above.head
+            && !is_nearer_to_next
+            && caption::is_title(&cell.text)
+            && !caption::is_continuation(&cell.text)
+            && !self.context.captions.has_numbered_title()
     }
 
     /// Begins a table below a head, and returns how many rows that has.
@@ -328,7 +347,7 @@ impl Writer {
                 Ok(format!("{own} (first row: {first})"))
             }
             Some(head) => {
-                let named = record::by_name(row, head, &self.columns)?;
+                let named = record::by_name(row, head, &self.columns, gaps)?;
                 let may_sign =
                     rows.len() == 1 && words::is_signer(row.first()) && !head.has_usual_number(row);
                 if named.is_doubtful || may_sign {
@@ -338,7 +357,7 @@ impl Writer {
             }
             None => {
                 let text = match labels::has_pairs(row) {
-                    true => record::by_label(row),
+                    true => record::by_label(row, gaps),
                     false => record::by_place(row, &self.columns),
                 };
                 self.above.headless_rows += 1;
@@ -383,7 +402,7 @@ fn size(row: &Row) -> usize {
 
 fn length(block: &Block) -> usize {
     match block {
-        Block::Text(text) | Block::Caption(_, text) => text.len(),
+        Block::Text(text) | Block::Record(_, text) | Block::Caption(_, text) => text.len(),
         _ => 0,
     }
 }

@@ -39,6 +39,7 @@ fn json_keeps_its_keys_and_its_numbers_as_they_are_written() {
     let expected = [
         "药: A; mg: 5.10; id: 62220212345678901234; by: [a; 1e3]; max: {day: null}",
         "a: \u{fffd}\u{fffd}\u{fffd}; a: 2",
+        "!repeated_names 1",
     ];
     assert_eq!(lines(Format::Json, JSON), expected);
     assert_eq!(lines(Format::Text, JSON), expected);

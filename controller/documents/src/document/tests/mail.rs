@@ -244,3 +244,56 @@ fn sloppy_encodings_are_read_as_mail_programs_read_them() {
     let file = "Subject: a\nContent-Transfer-Encoding: quoted-printable\n\nx=y =C2=B5g\n";
     assert_eq!(lines(Format::Text, file)[0], "a|x=y µg");
 }
+
+#[test]
+fn a_mailbox_names_the_emails_that_it_leaves_out() {
+    let email = |kind| format!("From w\r\n{HEADERS}Content-Type: {kind}\r\n\r\nText\r\n\r\n");
+    let file = ["text/plain", "application/pkcs7-mime", "text/plain"]
+        .map(email)
+        .concat();
+    let content = super::read(Format::Mail, super::Scans::Omit, file.as_bytes()).unwrap();
+    assert_eq!(
+        (content.paragraphs.len(), content.warnings[0].pages.len()),
+        (4, 0)
+    );
+    assert!(content.warnings[0].message.contains(": 1 (email 2);"));
+}
+
+#[test]
+fn a_subject_may_be_folded_within_a_character() {
+    for (charset, bytes) in [("gb2312", gbk("调整剂量")), ("UTF-8", "调整剂量".into())] {
+        for cut in 1..bytes.len() {
+            let first = BASE64_STANDARD.encode(&bytes[..cut]);
+            let second =
+                Vec::from_iter(bytes[cut..].iter().map(|byte| format!("={byte:02X}"))).concat();
+            let file = format!(
+                "Subject: =?{charset}?B?{first}?=\r\n =?{charset}?Q?{second}?=\r\n\r\nText"
+            );
+            assert_eq!(lines(Format::Mail, file), ["调整剂量|Text"]);
+        }
+    }
+    assert_eq!(
+        lines(Format::Mail, "Subject: =?utf-8?Q?a=E8?=\n\nText")[1],
+        "!undecodable_bytes 1"
+    );
+}
+
+#[test]
+fn outlook_states_the_encoding_of_a_short_text() {
+    for (tag, value, encoding, text) in [
+        (0x3ffd_0003, 1251, encoding_rs::WINDOWS_1251, "доза"),
+        (0x3fde_0003, 50220, encoding_rs::SHIFT_JIS, "本文"),
+        (0x3ff1_0003, 1042, encoding_rs::EUC_KR, "용량"),
+    ] {
+        let properties = [
+            vec![0; 32],
+            [tag, 0, value, 0].map(u32::to_le_bytes).concat(),
+        ]
+        .concat();
+        let file = outlook(&[
+            ("__properties_version1.0", properties),
+            ("@1000001E", encoding.encode(text).0.into()),
+        ]);
+        assert_eq!(lines(Format::Msg, file), [text]);
+    }
+}

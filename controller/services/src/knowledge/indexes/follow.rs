@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use izar_common::tasks::{self, spawn_blocking};
 use izar_documents::embedded::{self, Embedded};
+use izar_documents::passage::name_words;
 use izar_inference::error::Error;
 use izar_search::{Index, Position};
 use izar_state::items::Item;
@@ -290,9 +291,10 @@ fn document(
     let spans = embedded::spans(&content)?;
     let stored = Embedded::from_bytes(&content)?;
     drop(content);
+    let name = name_words(&label.filename);
     let passages = stored.passages().iter().zip(spans);
     let passages = passages.map(|(passage, span)| izar_search::Passage {
-        text: passage.titled(),
+        text: passage.searched(&name),
         span,
     });
     let mut passages: Vec<_> = passages.collect();

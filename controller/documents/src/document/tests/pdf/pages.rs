@@ -155,3 +155,44 @@ fn gbk_in_a_simple_font_is_decoded_or_counted() {
         "!unmapped_characters 16"
     );
 }
+
+#[test]
+fn bookmarks_with_the_same_letters_are_matched_in_order() {
+    let rows = ["1. Iron", BODY, "2. Zinc", BODY, "Zinc", BODY]
+        .into_iter()
+        .enumerate();
+    let page: String = rows
+        .map(|(row, words)| text(70, 700 - 30 * row, words))
+        .collect();
+    for second in ["2. Zinc", "Zinc"] {
+        let file = edited(
+            file(&[&page], ""),
+            "/Type/Catalog",
+            "/Type/Catalog/Outlines<</First 7 0 R>>",
+        );
+        let bookmarks = [
+            (7, "1. Iron", "/Next 8 0 R"),
+            (8, second, "/First 9 0 R"),
+            (9, "Zinc", ""),
+        ];
+        let objects = bookmarks.map(|(id, title, link)| {
+            format!("{id} 0 obj\n<</Title({title})/Dest[3 0 R/Fit]{link}>>\nendobj\n")
+        });
+        let file = edited(file, "xref\n0", &(objects.concat() + "xref\n0"));
+        let expected =
+            ["1. Iron", "2. Zinc", "2. Zinc > Zinc"].map(|heading| format!("1 {heading}|{BODY}"));
+        assert_eq!(cited(&file), expected);
+    }
+}
+
+#[test]
+fn a_warning_lists_more_pages_than_its_message() {
+    let typed = text(70, 700, BODY);
+    let mut pages = [super::SCAN; 13];
+    pages[0] = &typed;
+    let warning = &read(Format::Pdf, Scans::Omit, &file(&pages, ""))
+        .unwrap()
+        .warnings[0];
+    assert_eq!(warning.pages, Vec::from_iter(2..=13));
+    assert!(warning.message.contains("10, 11 and more"));
+}

@@ -1,5 +1,37 @@
 //! Recognizes the numbered titles of tables and pictures.
 
+pub(super) mod sides;
+
+use super::{headings, table};
+use sides::Kind;
+
+/// What a paragraph is to the tables around it. See [`Kind::Caption`] for `is_apart`.
+pub(super) fn kind(text: &str, is_bold: bool, is_apart: bool) -> Kind {
+    let is_line = !table::is_prose(text) && !text.ends_with('.');
+    if is_title(text) {
+        Kind::Caption {
+            is_apart: is_apart || is_continuation(text),
+        }
+    } else if table::is_note(text) || (is_line && table::is_unit(text)) {
+        Kind::Skipped
+    } else if is_line
+        && !is_apart
+        && (is_bold || table::is_title(text))
+        && !headings::has_number(text)
+    {
+        Kind::Title
+    } else {
+        Kind::Text
+    }
+}
+
+/// Whether a title stands above the rest of a table.
+pub(super) fn is_continuation(title: &str) -> bool {
+    ["续表", "续）", "续)", "ontinued"]
+        .iter()
+        .any(|mark| title.contains(mark))
+}
+
 /// Such as "Table 3.1: Rates" or "表2 利率".
 pub(super) fn is_title(text: &str) -> bool {
     is_numbered(text, &["table", "tab.", "exhibit", "表", "附表", "续表"])

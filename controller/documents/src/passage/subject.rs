@@ -1,0 +1,278 @@
+//! Finds the lines at a document's start that say what it is about: its title, and lines such as
+//! `Case number: 4701`. They tell documents of one template apart.
+//!
+//! The first entry of a collection looks the same, but must not be attached to the other entries. So a line
+//! does not count if others like it follow. Lines are never cut, so that a word list finds its terms in them.
+
+use crate::document::{Paragraph, has_number};
+use crate::fields::{names_number, names_subject};
+
+/// The most characters of all lines. A model reads them with each passage.
+const SUBJECT_CHARS: usize = 200;
+
+/// How many lines may belong to it, and how many are searched for others like them.
+const OPENING_LINES: usize = 16;
+const COMPARED_LINES: usize = 2000;
+
+/// The most lines of a page's header and footer.
+const HEADER_LINES: usize = 3;
+
+/// More lines without a label or a number are a list.
+const TITLE_LINES: usize = 3;
+
+/// The longest label, and the longest unit after a number.
+const LABEL_BYTES: usize = 40;
+
+/// The fewest digits of a number that identifies something.
+const CODE_DIGITS: usize = 3;
+
+#[derive(Clone, Copy)]
+struct Line<'a> {
+    text: &'a str,
+    heading: &'a str,
+    is_record: bool,
+}
+
+/// The best evidence comes first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    /// Its words say that it has a name or a number.
+    Identifier,
+    Title,
+    Labelled,
+    Quantity,
+    Body,
+}
+
+/// Returns the lines in their order. A heading above the whole document is not among them, because every
+/// passage has it anyway.
+pub(super) fn find(paragraphs: &[Paragraph]) -> Vec<&str> {
+    let lines: Vec<_> = paragraphs
+        .iter()
+        .flat_map(lines)
+        .take(COMPARED_LINES)
+        .collect();
+    let headings = || {
+        lines
+            .iter()
+            .map(|line| line.heading)
+            .filter(|one| !one.is_empty())
+    };
+    let first_heading = headings().next().unwrap_or("");
+    let heads_all = headings().all(|heading| heading.starts_with(first_heading));
+    let is_chapter = !heads_all && has_number(first_heading);
+
+    let mut found = Vec::new();
+    let mut is_collection = false;
+    for (at, line) in lines.iter().enumerate().take(OPENING_LINES) {
+        let is_in_section = !line.heading.is_empty() && !heads_all;
+        if !line.heading.is_empty() && (line.heading != first_heading || is_chapter) {
+            break;
+        }
+        let kind = line.kind();
+        // A page header above the title may be a sentence.
+        if kind == Kind::Body
+            && at < HEADER_LINES
+            && line.heading.is_empty()
+            && !first_heading.is_empty()
+        {
+            continue;
+        }
+        let has_peers = lines.iter().any(|other| are_peers(line.text, other.text));
+        if kind == Kind::Body || (has_peers && line.is_record) || is_first_subheading(&lines[at..])
+        {
+            break;
+        }
+        is_collection |= has_peers && label(line.text).is_some();
+        if !has_peers && (kind == Kind::Identifier || (kind < Kind::Quantity && !is_in_section)) {
+            found.push((kind, at + 1, line.text));
+        }
+    }
+    let is_list = found
+        .iter()
+        .filter(|(kind, ..)| *kind == Kind::Title)
+        .count()
+        > TITLE_LINES;
+    found.retain(|(kind, _, text)| match kind {
+        Kind::Identifier => true,
+        Kind::Title => has_code(text) || !(is_collection || is_list),
+        _ => has_code(text) || !is_collection,
+    });
+
+    // Converters give a title the same level as its sections.
+    let is_only_code = || headings().all(|one| one.starts_with(first_heading) || !has_code(one));
+    if !heads_all && !is_chapter && has_code(first_heading) && is_only_code() {
+        found.push((Kind::Title, 0, first_heading));
+    }
+    within_limit(found)
+}
+
+/// Keeps the best lines that fit. Each comes with its place.
+fn within_limit(mut found: Vec<(Kind, usize, &str)>) -> Vec<&str> {
+    found.sort();
+    let mut room = SUBJECT_CHARS;
+    found.retain(|(.., text)| {
+        let left = room.checked_sub(text.chars().count());
+        room = left.unwrap_or(room);
+        left.is_some()
+    });
+    found.sort_by_key(|(_, at, _)| *at);
+    found.into_iter().map(|(.., text)| text).collect()
+}
+
+fn lines(paragraph: &Paragraph) -> impl Iterator<Item = Line<'_>> {
+    let texts = paragraph.text.lines().map(str::trim);
+    texts
+        .filter(|text| text.contains(char::is_alphanumeric))
+        .map(|text| Line {
+            text,
+            heading: &paragraph.heading,
+            is_record: paragraph.record.is_some(),
+        })
+}
+
+impl Line<'_> {
+    fn kind(&self) -> Kind {
+        let text = self.text;
+        if text.chars().nth(SUBJECT_CHARS).is_some() {
+            return Kind::Body;
+        }
+        let is_sentence = text.ends_with(['.', '!', '?', ':', ',', ';', '：', '！', '？', '；'])
+            || text.contains('。');
+        let mut words = text.split(|c: char| !c.is_alphabetic() || "为是".contains(c));
+        let has_number = has_code(text) && words.any(names_number);
+        match label(text) {
+            None if self.is_record && text.matches("; ").count() > 1 => Kind::Body,
+            _ if has_number => Kind::Identifier,
+            Some((name, _)) if names_subject(name) || names_number(name) => Kind::Identifier,
+            _ if is_sentence => Kind::Body,
+            Some((_, value)) if is_quantity(value) => Kind::Quantity,
+            Some(_) => Kind::Labelled,
+            None if self.is_record => Kind::Body,
+            None => Kind::Title,
+        }
+    }
+}
+
+/// Whether the first line is one of several that head a text without being marked as headings.
+fn is_first_subheading(lines: &[Line<'_>]) -> bool {
+    let heads_text = |pair: &[Line<'_>]| {
+        pair.iter().all(|line| line.heading == lines[0].heading)
+            && (pair[0].kind(), pair[1].kind()) == (Kind::Title, Kind::Body)
+    };
+    let mut pairs = lines.windows(2);
+    pairs.next().is_some_and(heads_text) && !has_code(lines[0].text) && pairs.any(heads_text)
+}
+
+/// Whether two lines have different values for one label, or differ only in their numbers.
+fn are_peers(one: &str, other: &str) -> bool {
+    if let Some((name, value)) = label(one) {
+        // A page header may repeat the first of several values.
+        let differs = |theirs: &str| {
+            let (short, long) = if value.len() < theirs.len() {
+                (value, theirs)
+            } else {
+                (theirs, value)
+            };
+            long.strip_prefix(short)
+                .is_none_or(|rest| rest.starts_with(char::is_alphanumeric))
+        };
+        return other.starts_with(name)
+            && label(other).is_some_and(|(theirs, value)| theirs == name && differs(value));
+    }
+    let is_kept = |c: &char| !c.is_numeric();
+    one != other
+        && one
+            .chars()
+            .filter(is_kept)
+            .eq(other.chars().filter(is_kept))
+}
+
+/// The label that a line begins with, and the rest.
+fn label(text: &str) -> Option<(&str, &str)> {
+    let (name, value) = text.split_once([':', '：'])?;
+    let is_label = name.len() <= LABEL_BYTES && !name.contains("; ") && !value.is_empty();
+    is_label.then(|| (name.trim(), value.trim()))
+}
+
+/// Such as `5 mg`.
+fn is_quantity(value: &str) -> bool {
+    let unit = value.trim_start_matches(|c: char| c.is_numeric() || "., ".contains(c));
+    unit.len() < value.len() && unit.len() <= LABEL_BYTES && !has_code(value)
+}
+
+/// Whether a text has a long number that is no amount.
+fn has_code(text: &str) -> bool {
+    const UNITS: [&str; 16] = [
+        "%", "mg", "ml", "kg", "g ", "yuan", "dollar", "euro", "day", "元", "万", "亿", "毫", "克",
+        "天", "年",
+    ];
+    let mut digits = 0;
+    text.char_indices()
+        .chain([(text.len(), ' ')])
+        .any(|(at, c)| {
+            let run = std::mem::replace(&mut digits, 0);
+            if c.is_numeric() {
+                digits = run + 1;
+                return false;
+            }
+            run >= CODE_DIGITS
+                && !UNITS
+                    .iter()
+                    .any(|unit| text[at..].trim_start().starts_with(unit))
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::document::{Format, Scans, read};
+
+    fn subject(markdown: &str) -> String {
+        let content = read(Format::Markdown, Scans::Omit, markdown.as_bytes()).unwrap();
+        super::find(&content.paragraphs).join("|")
+    }
+
+    #[test]
+    fn the_lines_below_a_title_identify_a_document() {
+        for (opening, expected) in [
+            (
+                "# Letter\nCase number: 4701\nDose: 5 mg",
+                "Case number: 4701",
+            ),
+            (
+                "## Letter\nPatient: Ann Lee\nWarning: no milk",
+                "Patient: Ann Lee",
+            ),
+            ("## Letter 4701\nAll is well.", "Letter 4701"),
+            ("Keep it safe.\n# Letter\nCase 4701", "Case 4701"),
+            ("Tariff\n\nLeeds branch", "Tariff|Leeds branch"),
+            (
+                "# Letter\nThis concerns case 4701.",
+                "This concerns case 4701.",
+            ),
+            (
+                "# 出院记录\n住院号：4701 姓名：张三",
+                "住院号：4701 姓名：张三",
+            ),
+            ("# 通知\n银发〔2024〕12号", "银发〔2024〕12号"),
+            ("# Letter\nThe limit is 2000 mg.", ""),
+        ] {
+            assert_eq!(subject(&format!("{opening}\n\n## Course\nGood.")), expected);
+        }
+    }
+
+    #[test]
+    fn the_first_entry_of_a_collection_is_not_its_subject() {
+        for collection in [
+            "|drug|mg|\n|-|-|\n|A|500|\n|B|600|",
+            "# Letter\nCase: 4701\n# Letter\nCase: 4702",
+            "# Case 4701\nWell.\n# Case 4702\nIll.",
+            "# Zinc 500 mg\nWarning: no milk\n# Iron\nDaily.",
+            "Zinc\nDose: 5 mg\nWarning: no milk\n\nIron\nDose: 9 mg",
+            "Zinc\nTake one.\n\nIron\nTake two.",
+            "# Stock\n- Zinc\n- Iron\n- Salt\n- Soda",
+        ] {
+            assert_eq!(subject(collection), "", "{collection}");
+        }
+    }
+}
