@@ -428,6 +428,19 @@ class Hosted(Hosting):
         until(self.provider.closed.is_set)
         self.assertEqual(self.provider.connections, 1)
 
+    def test_a_passage_leaves_with_its_name_and_subject_masked(self):
+        client = self.openai(self.key)
+        store = client.vector_stores.create(extra_body={"model": "echo"})
+        file = (f"letter_{IDENTITY}.md", f"# Letter\nID number: {IDENTITY}\n## Medication\nZinc.".encode())
+        client.vector_stores.files.upload_and_poll(vector_store_id=store.id, file=file, poll_interval_ms=50)
+        self.set_list("[personal] mask id-number")
+        self.allow("--documents")
+        answer = self.ask("far", "medication", file_search={"vector_store_ids": [store.id]})
+        sent = self.sent()
+        self.assertIn("(document: ID number: ", sent)
+        self.assertIn('"subject":"ID number: ', answer.text)
+        self.assertNotIn(IDENTITY, sent + answer.text)
+
     def test_documents_need_the_second_permission_and_pass_the_current_list(self):
         client, image, text = self.openai(self.key), drawn.noise(1), f"身份证 {IDENTITY}"
         file = client.files.create(file=("case.txt", text.encode()), purpose="assistants")
