@@ -5,7 +5,7 @@ mod named;
 use anyhow::{Context, ensure};
 use clap::Subcommand;
 use izar_admin_types::access::Separation;
-use izar_admin_types::{CreatedKey, KeyStatus, KeyView, Keys};
+use izar_admin_types::{CreatedKey, KeyStatus, KeyView, Keys, Policy};
 use izar_client::admin::{Admin, escape};
 use izar_common::seal::Under;
 use serde_json::json;
@@ -274,9 +274,12 @@ async fn warn_if_unusable(key: &KeyView, admin: &Admin) {
         eprintln!("key {id} can do nothing until an auditor runs: izar keys approve {id}");
     } else if let Some(own) = &key.policy.operations
         && let Some(project) = Kind::PROJECT.list(admin).await.find(key.project.as_str())
-        && let Some(allowed) = project["policy"]["operations"].as_array()
+        && let Ok(allowed) = serde_json::from_value::<Policy>(project["policy"].clone())
         && key.roles.is_empty()
-        && !own.iter().any(|one| allowed.contains(&json!(one)))
+        && !own
+            .iter()
+            .chain(allowed.operations.iter().flatten())
+            .any(|one| key.policy.allows(*one) && allowed.allows(*one))
     {
         eprintln!(
             "warning: key {id} can do nothing, because project {} allows none of its operations",

@@ -8,7 +8,9 @@ mod pairs;
 mod read;
 mod reindex;
 mod remove;
+mod sources;
 mod unused;
+mod withdraw;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -98,6 +100,29 @@ enum Command {
         /// Attribute to remove; can be repeated
         #[arg(long, value_name = "KEY")]
         unset: Vec<String>,
+    },
+    /// Take a document out of all searches; it stays stored, with the conversations that cited it
+    Withdraw {
+        /// Name of the knowledge base
+        name: String,
+        /// Name or id of the document's file
+        document: String,
+    },
+    /// Let searches find a withdrawn document again
+    Reinstate {
+        /// Name of the knowledge base
+        name: String,
+        /// Name or id of the document's file
+        document: String,
+    },
+    /// Save the original of a document; no word list masks it
+    Download {
+        /// Name of the knowledge base
+        name: String,
+        /// Name or id of the document's file
+        document: String,
+        /// File to create
+        file: PathBuf,
     },
     /// Read outdated documents again: those from earlier readers, or all for another embedding model
     Reindex {
@@ -277,6 +302,17 @@ pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()>
             let (store, set) = (find(&api, &name).await?, collect_attributes(attributes));
             attributes::run(&api, &store, &document, set, &unset, as_json).await
         }
+        Command::Withdraw { name, document } => {
+            withdraw::withdraw(&api, &find(&api, &name).await?, &document, as_json).await
+        }
+        Command::Reinstate { name, document } => {
+            withdraw::reinstate(&api, &find(&api, &name).await?, &document, as_json).await
+        }
+        Command::Download {
+            name,
+            document,
+            file,
+        } => sources::download(&api, &find(&api, &name).await?, &document, &file, as_json).await,
         Command::Reindex {
             name,
             model,
@@ -315,8 +351,8 @@ pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()>
                     format!(
                         "{:.2}  {}\n{}\n\n",
                         hit["score"].as_f64().unwrap_or(0.0),
-                        place(hit),
-                        passage(hit)
+                        sources::describe(hit),
+                        sources::passage(hit)
                     )
                 };
                 found.as_array().into_iter().flatten().map(one).collect()
@@ -345,7 +381,7 @@ pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()>
             show::print(as_json, &answer, |answer| {
                 let sources = answer["sources"].as_array().into_iter().flatten();
                 let sources: String = sources
-                    .map(|source| format!("[{}] {}\n", source["index"], place(source)))
+                    .map(|source| format!("[{}] {}\n", source["index"], sources::describe(source)))
                     .collect();
                 format!(
                     "{}\n\n{sources}",
@@ -395,31 +431,6 @@ fn progress(at: usize, count: usize, name: &str, as_json: bool) {
     if count > 1 && !as_json {
         eprintln!("[{}/{count}] {name}", at + 1);
     }
-}
-
-/// The text of a hit without its headings, which [`place`] shows.
-fn passage(hit: &Value) -> String {
-    let whole = text(&hit["content"][0]["text"]);
-    let heading = text(&hit["heading"]) + "\n";
-    whole.strip_prefix(&heading).unwrap_or(&whole).to_owned()
-}
-
-/// Where a passage is: its file, page and heading, and the model that has read it from a scan.
-fn place(source: &Value) -> String {
-    let page = source["page"].as_u64().map(|page| format!("page {page}"));
-    let heading = source["heading"]
-        .as_str()
-        .filter(|heading| !heading.is_empty())
-        .map(str::to_owned);
-    let model = source["read_by"]
-        .as_str()
-        .map(|model| format!("read by {model}"));
-    [Some(text(&source["filename"])), page, heading, model]
-        .into_iter()
-        .flatten()
-        .map(|part| printable::line(&part))
-        .collect::<Vec<_>>()
-        .join(", ")
 }
 
 fn warn_if_not_reranked(hits: &Value) {

@@ -19,7 +19,7 @@ const MINUTE_MS: u64 = 60_000;
 #[command(next_help_heading = "Scopes and quotas")]
 pub struct Options {
     /// Allowed operations, separated by commas (chat, completions, embeddings, models, usage,
-    /// files, search, audio, tuning), or `any`
+    /// files, search, documents, audio, tuning), or `any`
     #[arg(long, value_name = "LIST", value_parser = names)]
     operations: Option<Value>,
     /// Allowed models, aliases or routes, separated by commas, or `any`

@@ -79,6 +79,7 @@ def upgrade_for_good(sites: "Sites") -> None:
     sites.until("the new level at site a", lambda: sites.admin("level")["level"] == NEW_LEVEL)
     for node in ("b-c1", "b-agent"):
         assert sites.admin("level")["usable"] == OLD_LEVEL
+        sites.assert_refused("keys create --operations documents", "feature level")
         sites.replace(node, PROGRAMS)
     sites.assert_levels_stay(a=NEW_LEVEL, b=OLD_LEVEL)
     sites.izar("level release", "b-c1")

@@ -144,6 +144,7 @@ impl Target<'_> {
                 "izar: note: {id} is there already, so --expires-after does not apply to it; add --replace"
             );
         }
+        note_if_withdrawn(&same);
         Ok(("already there:", self.wait(same).await?))
     }
 
@@ -214,6 +215,7 @@ impl Target<'_> {
                 text(&old["id"])
             );
         }
+        note_if_withdrawn(&document);
         Ok(("replaced", document))
     }
 
@@ -297,6 +299,13 @@ impl Target<'_> {
             text(&document["last_error"]["message"])
         );
         Ok(document)
+    }
+}
+
+fn note_if_withdrawn(document: &Value) {
+    if document["withdrawn"] == true {
+        let id = text(&document["id"]);
+        eprintln!("izar: note: {id} stays withdrawn until `izar knowledge reinstate`");
     }
 }
 

@@ -26,11 +26,14 @@ pub async fn run(api: &Api, store: &str, as_json: bool) -> anyhow::Result<()> {
     let mut output = JsonArray::new(as_json);
     let mut pages = api.pages(&format!("/v1/vector_stores/{store}/files"), "");
     let mut printed_headers = 0;
-    while let Some(documents) = pages.next().await? {
+    while let Some(mut documents) = pages.next().await? {
         documents
             .iter()
             .try_for_each(|document| output.push(document))?;
         if !as_json {
+            for document in documents.iter_mut().filter(|one| one["withdrawn"] == true) {
+                document["status"] = "withdrawn".into();
+            }
             let table = table(&documents, &COLUMNS);
             show::write(
                 &table

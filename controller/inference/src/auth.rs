@@ -83,6 +83,13 @@ impl Caller {
         self.policies().into_iter().any(Policy::has_quota)
     }
 
+    /// Whether both its key and its project have an operation.
+    pub fn may(&self, operation: Operation) -> bool {
+        self.policies()
+            .iter()
+            .all(|policy| policy.allows(operation))
+    }
+
     /// Checks the scopes that a request needs, and remembers them.
     pub fn allow(&mut self, grant: Grant, now_ms: u64) -> Result<(), Error> {
         self.grant = Some(grant);

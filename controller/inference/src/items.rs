@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use izar_cluster::audit::Audit;
 use izar_cluster::kms::Keyring;
 use izar_cluster::objects::Objects;
+use izar_cluster::sites::Sites;
 use izar_common::clock::wall_ms;
-use izar_common::id::{DeploymentId, Hash, ItemId, ProjectId, TenantId};
+use izar_common::id::{DeploymentId, Hash, ItemId, ProjectId, SiteId, TenantId};
 use izar_common::image::{Attachment, Source};
 use izar_common::tasks;
 use izar_consensus::raft::Raft;
@@ -88,6 +89,7 @@ pub async fn repeating<T, F: Future<Output = Result<T, Error>>>(
 /// Stores, finds, reads and erases items.
 pub struct Items {
     pub(crate) raft: Raft,
+    pub(crate) sites: Sites,
     pub(crate) config: watch::Receiver<Arc<Config>>,
     pub(crate) keyring: Keyring,
     pub(crate) audit: Audit,
@@ -147,6 +149,11 @@ impl Items {
     ) -> Result<Item, Error> {
         let writer = Writer::begin_if(self, expected, item, label, 0).await?;
         Ok(writer.item.clone())
+    }
+
+    /// See [`Sites::confirm_item`].
+    pub async fn confirm(&self, item: &Item) -> Option<SiteId> {
+        self.sites.confirm_item(item).await
     }
 
     /// Erases an item, all that it owns, and the stored responses that used any of it.

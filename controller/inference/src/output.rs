@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use izar_common::chat::{Finish, Token, Usage};
 use izar_common::id::{ContextId, DeploymentId, ItemId, NumericsId, TurnId};
+use izar_documents::document::Warning;
 use izar_documents::passage::Passage;
 use izar_state::conversations::background::Stop;
 use izar_text::reply::Kind;
@@ -258,6 +259,9 @@ pub struct Source {
     /// If the search named a reranker, whether that could read the passages and gave the score.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reranked: Option<bool>,
+    /// Those of its document that may concern its page. Responses that version 0.3.0 stored lack them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warnings: Option<Vec<Warning>>,
 }
 
 /// Why a background request has no answer.

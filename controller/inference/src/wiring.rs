@@ -116,6 +116,7 @@ impl Handles {
         });
         let items = Arc::new(Items {
             raft: raft.clone(),
+            sites: sites.clone(),
             config: raft.config(),
             keyring: keyring.clone(),
             audit: audit.clone(),

@@ -16,6 +16,8 @@ pub mod readings;
 mod scans;
 mod search;
 pub mod versions;
+mod warnings;
+pub mod withdrawals;
 
 use std::collections::BTreeMap;
 

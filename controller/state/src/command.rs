@@ -346,8 +346,10 @@ impl Command {
     /// There is no wildcard, so a new command or order does not compile until it has a level.
     pub fn level(&self) -> u16 {
         match self {
-            Command::CreateKey(..)
-            | Command::RevokeKey(..)
+            Command::CreateKey(key) => key.policy.level(),
+            Command::PutProject(project) => project.policy.level(),
+            Command::SetPolicy { policy, .. } => policy.level(),
+            Command::RevokeKey(..)
             | Command::Undeploy(..)
             | Command::SetPlan { .. }
             | Command::OpenTurn(..)
@@ -356,7 +358,6 @@ impl Command {
             | Command::CompactLog { .. }
             | Command::ResumeTurn { .. }
             | Command::PutTenant(..)
-            | Command::PutProject(..)
             | Command::SetAlias { .. }
             | Command::SetStanding { .. }
             | Command::HoldGpu { .. }
@@ -370,7 +371,6 @@ impl Command {
             | Command::RevokeCertificates(..)
             | Command::RehashKey { .. }
             | Command::RemoveModel(..)
-            | Command::SetPolicy { .. }
             | Command::AddSecret { .. }
             | Command::RetireSecret(..)
             | Command::CountRequest(..)

@@ -127,12 +127,20 @@ impl Kind {
             | Self::Image { .. }
             | Self::Request => level::SECOND,
             Self::Attributes | Self::Replacement | Self::Settings { .. } => level::THIRD,
+            Self::Withdrawal { .. } => level::FOURTH,
         }
     }
 
-    /// Whether it is stored even if there is no room. Otherwise, its parent would be tried forever.
+    /// Whether it is stored even if there is no room. Otherwise, its parent would be tried forever, or a
+    /// wrong document would stay in searches.
     pub fn needs_no_room(&self) -> bool {
-        matches!(self, Self::Failure | Self::BatchStop | Self::BatchEnd)
+        matches!(
+            self,
+            Self::Failure
+                | Self::BatchStop
+                | Self::BatchEnd
+                | Self::Withdrawal { is_withdrawn: true }
+        )
     }
 
     /// Whether it ends its parent.

@@ -512,8 +512,6 @@ impl audit::Event {
             | Self::TurnClosed(..)
             | Self::TurnCorrected(..)
             | Self::TurnResumed { .. }
-            | Self::KeyCreated { .. }
-            | Self::PolicySet { .. }
             | Self::SecretAdded { .. }
             | Self::SecretRetired { .. }
             | Self::Erased { .. }
@@ -525,7 +523,6 @@ impl audit::Event {
             | Self::Deployed { .. }
             | Self::Undeployed { .. }
             | Self::TenantSet { .. }
-            | Self::ProjectSet { .. }
             | Self::FilterSet { .. }
             | Self::FilterRemoved { .. }
             | Self::AliasSet { .. }
@@ -562,6 +559,9 @@ impl audit::Event {
             }
             Self::UsageEstimated(_) => izar_common::wire::level::FOURTH,
             Self::RefusalsCounted(..) => izar_common::wire::level::FOURTH,
+            Self::KeyCreated { policy, .. } => policy.level(),
+            Self::PolicySet { before, after, .. } => before.level().max(after.level()),
+            Self::ProjectSet { project } => project.policy.level(),
             Self::ItemStored { kind, .. } => kind.level(),
             Self::Conflict { subject, .. } => subject.level(),
         }

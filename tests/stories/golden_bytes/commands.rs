@@ -195,6 +195,10 @@ pub(super) fn commands(frames: &mut Frames) {
         ("put-attributes", items::Kind::Attributes),
         ("put-replacement", items::Kind::Replacement),
         (
+            "put-withdrawal",
+            items::Kind::Withdrawal { is_withdrawn: true },
+        ),
+        (
             "put-settings",
             items::Kind::Settings {
                 space: Some(ItemId(TurnId(7))),
@@ -209,6 +213,19 @@ pub(super) fn commands(frames: &mut Frames) {
         assert!(level > 1 && command.level() == level);
         frames.check("batch", label, &batch(&origin, vec![command]));
     }
+    let reader = Command::SetPolicy {
+        key: name("key-1"),
+        policy: Policy {
+            operations: Some(vec![Operation::Documents]),
+            ..Policy::default()
+        },
+    };
+    assert_eq!(reader.level(), 4);
+    frames.check(
+        "batch",
+        "set-policy-documents",
+        &batch(&origin, vec![reader]),
+    );
     let outcome = |outcome: &Outcome| match outcome {
         Outcome::Finished { .. } => "finished",
         Outcome::Cancelled { .. } => "cancelled",

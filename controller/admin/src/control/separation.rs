@@ -78,9 +78,9 @@ pub(super) fn opens_data(before: &Policy, after: &Policy) -> bool {
     match (&before.operations, &after.operations) {
         (None, _) => false,
         (Some(_), None) => true,
-        (Some(old), Some(new)) => new
+        (Some(_), Some(new)) => new
             .iter()
-            .any(|one| !old.contains(one) && !WITHOUT_DATA.contains(one)),
+            .any(|one| !before.allows(*one) && !WITHOUT_DATA.contains(one)),
     }
 }
 

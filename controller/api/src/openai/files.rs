@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
-use axum::http::header;
+use axum::http::{HeaderValue, header};
 use axum::routing::MethodFilter;
 use futures_util::stream;
 use izar_common::blob;
@@ -26,7 +26,7 @@ use izar_state::items::{Class, Item, Kind, PART_BYTES, Window};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::objects::{self, Answered, FILE, Page, Routes, answer};
+use super::objects::{self, Answered, FILE, Page, READERS, Routes, answer};
 use super::{batches, lifetime};
 
 /// The purpose of a training file.
@@ -59,9 +59,9 @@ pub fn routes(router: Router<Gateway>, handles: Arc<Handles>) -> Router<Gateway>
     Routes::new(router, Operation::Files, handles)
         .upload("/v1/files", create)
         .add(MethodFilter::GET, "/v1/files", list)
-        .add(MethodFilter::GET, "/v1/files/{id}", show)
+        .read(READERS, "/v1/files/{id}", show)
         .add(MethodFilter::DELETE, "/v1/files/{id}", delete)
-        .add(MethodFilter::GET, "/v1/files/{id}/content", download)
+        .read(READERS, "/v1/files/{id}/content", download)
         .router
 }
 
@@ -166,13 +166,18 @@ async fn show(handles: Arc<Handles>, taken: Taken) -> Answered {
 }
 
 async fn download(handles: Arc<Handles>, taken: Taken) -> Answered {
-    send(
-        &handles.items,
-        &handles.budget,
-        &taken,
-        &named(&handles, &taken)?,
-    )
-    .await
+    let item = named(&handles, &taken)?;
+    let mut response = send(&handles.items, &handles.budget, &taken, &item).await?;
+    // The console has this origin, and a proxy may add the key for a browser. No upload may run there.
+    for (name, value) in [
+        (header::CONTENT_DISPOSITION, "attachment"),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    ] {
+        response
+            .headers_mut()
+            .insert(name, HeaderValue::from_static(value));
+    }
+    Ok(response)
 }
 
 /// Answers with the content of an item.
@@ -226,8 +231,14 @@ async fn delete(handles: Arc<Handles>, taken: Taken) -> Answered {
     objects::deleted(objects::segment(&taken, 1), "file")
 }
 
+/// For [`READERS`], a file that no knowledge base has does not exist.
 fn named(handles: &Handles, taken: &Taken) -> Result<Item, Error> {
-    objects::find(&handles.items, taken, FILE, objects::segment(taken, 1))
+    let id = objects::segment(taken, 1);
+    let file = objects::find(&handles.items, taken, FILE, id)?;
+    if taken.caller.may(Operation::Files) || handles.items.is_in_a_store(&file) {
+        return Ok(file);
+    }
+    Err(Error::UnknownItem { id: id.to_owned() })
 }
 
 fn object(item: &Item, label: &File) -> Value {

@@ -30,6 +30,9 @@ pub const JOB: &str = "ftjob-";
 pub const EVENT: &str = "ftevent-";
 pub const BATCH_JOB: &str = batches::PREFIX;
 
+/// Who may read the documents of knowledge bases, besides those who may change them.
+pub const READERS: &[Operation] = &[Operation::Documents];
+
 /// The most objects in a page.
 pub const PAGE_LIMIT: usize = 10_000;
 
@@ -80,9 +83,30 @@ impl<H: Send + Sync + 'static> Routes<H> {
         }
     }
 
-    pub fn add<F>(
+    pub fn add<F>(self, method: MethodFilter, path: &str, answer: fn(Arc<H>, Taken) -> F) -> Self
+    where
+        F: Future<Output = Answered> + Send + 'static,
+    {
+        self.add_for(method, &[], path, answer)
+    }
+
+    /// Adds a `GET` that keys with one of the `narrower` operations may call too.
+    pub fn read<F>(
+        self,
+        narrower: &'static [Operation],
+        path: &str,
+        answer: fn(Arc<H>, Taken) -> F,
+    ) -> Self
+    where
+        F: Future<Output = Answered> + Send + 'static,
+    {
+        self.add_for(MethodFilter::GET, narrower, path, answer)
+    }
+
+    fn add_for<F>(
         mut self,
         method: MethodFilter,
+        narrower: &'static [Operation],
         path: &str,
         answer: fn(Arc<H>, Taken) -> F,
     ) -> Self
@@ -93,7 +117,9 @@ impl<H: Send + Sync + 'static> Routes<H> {
             izar_gateway::misplaced::check(&taken.body)?;
             answer(handles, taken).await
         };
-        let endpoint = Endpoint::new(&Chat, self.operation, &self.handles, checked).counted();
+        let endpoint = Endpoint::new(&Chat, self.operation, &self.handles, checked)
+            .also_for(narrower)
+            .counted();
         self.router = self.router.route(path, on(method, endpoint));
         self
     }

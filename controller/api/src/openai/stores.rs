@@ -24,6 +24,9 @@ use serde_json::{Value, json};
 
 use super::objects::{self, Answered, Page, Routes, STORE, answer};
 
+/// Who may list knowledge bases, besides those who may change them.
+const LISTERS: &[Operation] = &[Operation::Documents, Operation::Search];
+
 /// The longest name or prefix, in bytes.
 const TEXT_BYTES: usize = 1024;
 
@@ -63,8 +66,8 @@ pub struct Handles {
 pub fn routes(router: Router<Gateway>, handles: Arc<Handles>) -> Router<Gateway> {
     let routes = Routes::new(router, Operation::Files, handles.clone())
         .add(MethodFilter::POST, "/v1/vector_stores", create)
-        .add(MethodFilter::GET, "/v1/vector_stores", list)
-        .add(MethodFilter::GET, "/v1/vector_stores/{id}", show)
+        .read(LISTERS, "/v1/vector_stores", list)
+        .read(LISTERS, "/v1/vector_stores/{id}", show)
         .add(MethodFilter::POST, "/v1/vector_stores/{id}", change)
         .add(MethodFilter::DELETE, "/v1/vector_stores/{id}", delete);
     search::routes(documents::routes(routes).router, handles)

@@ -1,12 +1,13 @@
-//! The few things that wait for the partner: a start, a revocation, a replicated turn, and a request
-//! whose site has used its share of a quota. Every wait has a limit.
+//! The few things that wait for the partner: a start, a revocation, a withdrawal, a replicated turn, and a
+//! request whose site has used its share of a quota. Every wait has a limit.
 
 use std::time::Duration;
 
-use izar_common::id::{KeyId, TurnId};
+use izar_common::id::{KeyId, SiteId, TurnId};
 use izar_common::service;
 use izar_consensus::raft::Raft;
 use izar_state::State;
+use izar_state::items::Item;
 use izar_state::sites::decisions::Subject;
 use izar_state::sites::feed::Name;
 use izar_state::sites::{Order, PATIENCE_MS, Refusal, Replication};
@@ -55,7 +56,19 @@ impl Sites {
 
     /// Waits until the partner has a key's row. Returns whether it is still pending there.
     pub async fn confirm_key(&self, key: &KeyId) -> bool {
-        let name = Name::Decision(Subject::Key(key.clone()));
+        self.confirm_row(Name::Decision(Subject::Key(key.clone())))
+            .await
+    }
+
+    /// Waits until the partner has an item without content. Returns the partner if it is still pending there.
+    pub async fn confirm_item(&self, item: &Item) -> Option<SiteId> {
+        let name = Name::Part(item.project.clone(), item.id, 0);
+        let is_pending = self.confirm_row(name).await;
+        let partner = |state: &State| state.partner().map(|partner| partner.site.clone());
+        self.raft.state().read(partner).filter(|_| is_pending)
+    }
+
+    async fn confirm_row(&self, name: Name) -> bool {
         let is_over = |state: &State| !state.is_unacknowledged(&name) || state.is_partner_lost();
         let _ = timeout(PATIENCE, until(&self.raft, is_over)).await;
         self.raft

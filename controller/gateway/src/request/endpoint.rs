@@ -43,6 +43,8 @@ pub struct Endpoint {
     dialect: &'static dyn Dialect,
     /// `None`: any valid key may call.
     operation: Option<Operation>,
+    /// What will also do for a key without `operation`.
+    narrower: &'static [Operation],
     holds: Holds,
     catch_up: CatchUp,
     is_counted: bool,
@@ -110,11 +112,17 @@ impl Endpoint {
         Self {
             dialect,
             operation: operation.into(),
+            narrower: &[],
             holds: Holds::Text,
             catch_up: CatchUp::First,
             is_counted: false,
             answer: Arc::new(move |gateway, taken| Box::pin(answer(gateway, taken))),
         }
+    }
+
+    /// Also lets in keys that have one of these operations. A refusal names the last, which should allow the least.
+    pub fn also_for(self, narrower: &'static [Operation]) -> Self {
+        Self { narrower, ..self }
     }
 
     /// Allows bodies as large as an upload.
@@ -191,7 +199,7 @@ impl Endpoint {
     async fn handle_on_behalf(&self, gateway: &Gateway, taken: Taken) -> Answered {
         let caller = Authority {
             key: Some(taken.caller.key.id.clone()),
-            operation: self.operation,
+            operation: self.operation_of(&taken.caller),
             address: client_address(&taken.ctx).to_canonical(),
         };
         match on_behalf_of(Some(caller.clone()), self.handle(gateway, taken)).await {
@@ -267,7 +275,7 @@ impl Endpoint {
                 }
                 Proof::Bearer(_) => None,
             };
-            let operation = self.operation;
+            let operation = self.operation_of(caller);
             caller.allow(
                 Grant {
                     operation,
@@ -290,6 +298,16 @@ impl Endpoint {
             body,
             permit,
         })
+    }
+
+    /// The operation under which a caller uses the route. The route's own comes first, because the result enters
+    /// the log, and older controllers may not know a narrower one.
+    fn operation_of(&self, caller: &Caller) -> Option<Operation> {
+        let [.., narrowest] = self.narrower else {
+            return self.operation;
+        };
+        let mut all = self.operation.iter().chain(self.narrower);
+        Some(*all.find(|one| caller.may(**one)).unwrap_or(narrowest))
     }
 
     /// Writes an error. If the request's deadline will have passed when the client may retry, the

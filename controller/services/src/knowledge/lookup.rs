@@ -17,7 +17,9 @@ use izar_state::filter::complete_passage;
 use izar_state::items::{Item, PART_BYTES};
 
 use super::indexes::{Stale, unavailable};
-use super::{Base, Document, Knowledge, failed, file_of, follow_up, ranking, readings};
+use super::{
+    Base, Document, Knowledge, Outcome, failed, file_of, follow_up, ranking, readings, warnings,
+};
 
 /// How often a search is tried while it meets damage, or documents that were just removed.
 const ATTEMPTS: usize = 4;
@@ -156,8 +158,9 @@ impl Lookup<'_> {
             id: ids[0].to_string(),
         })?;
         let span = hit.span.start as usize..hit.span.end as usize;
-        let (label, passage) = tokio::try_join!(
+        let (label, outcome, passage) = tokio::try_join!(
             Document::of(self.knowledge, &found.reading, found.attributes.as_ref()),
+            Outcome::of(self.knowledge, &found.passages),
             self.passage(&found.passages, span, last_part)
         )?;
         Ok(Source {
@@ -166,6 +169,7 @@ impl Lookup<'_> {
             filename: label.filename,
             attributes: label.attributes,
             score: hit.score,
+            warnings: Some(warnings::of_page(outcome.warnings, passage.page)),
             passage,
             is_titled: label.edition.is_some(),
             reranked: None,

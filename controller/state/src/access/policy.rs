@@ -7,6 +7,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use izar_common::id::DeploymentId;
+use izar_common::wire::level;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -48,12 +49,14 @@ pub enum Operation {
     Usage,
     /// Uploads, and changes to knowledge bases.
     Files,
-    /// Searching knowledge bases, also for a chat.
+    /// Listing and searching knowledge bases, also for a chat.
     Search,
     /// Transcriptions.
     Audio,
     /// Tuning jobs, and importing, exporting or deleting adapters.
     Tuning,
+    /// Reading the documents of knowledge bases, with their unmasked originals. `files` includes it.
+    Documents,
 }
 
 impl Policy {
@@ -89,9 +92,16 @@ impl Policy {
 
     /// Whether its scope includes an operation.
     pub fn allows(&self, operation: Operation) -> bool {
-        self.operations
-            .as_ref()
-            .is_none_or(|allowed| allowed.contains(&operation))
+        self.operations.as_ref().is_none_or(|allowed| {
+            allowed.contains(&operation)
+                || (operation == Operation::Documents && allowed.contains(&Operation::Files))
+        })
+    }
+
+    /// The feature level that knows all its operations.
+    pub fn level(&self) -> u16 {
+        let levels = self.operations.iter().flatten().map(|one| one.level());
+        levels.fold(level::FIRST, u16::max)
     }
 
     /// Whether a client may connect from this address.
@@ -117,6 +127,23 @@ impl Operation {
             Self::Search => "search",
             Self::Audio => "audio",
             Self::Tuning => "tuning",
+            Self::Documents => "documents",
+        }
+    }
+
+    /// The feature level that knows it.
+    pub fn level(self) -> u16 {
+        match self {
+            Self::Chat
+            | Self::Completions
+            | Self::Embeddings
+            | Self::Models
+            | Self::Usage
+            | Self::Files
+            | Self::Search
+            | Self::Audio
+            | Self::Tuning => level::FIRST,
+            Self::Documents => level::FOURTH,
         }
     }
 }

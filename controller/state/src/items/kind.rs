@@ -54,6 +54,8 @@ pub enum Kind {
         /// those of the store's first model.
         space: Option<ItemId>,
     },
+    /// Takes a document out of all searches, or puts it back. Owner: its original. The newest one counts.
+    Withdrawal { is_withdrawn: bool },
 }
 
 /// What an adapter was trained on, for auditors.
@@ -90,6 +92,7 @@ pub enum Class {
     Attributes,
     Replacement,
     Settings,
+    Withdrawal,
 }
 
 impl Kind {
@@ -114,6 +117,7 @@ impl Kind {
             Self::Attributes => Class::Attributes,
             Self::Replacement => Class::Replacement,
             Self::Settings { .. } => Class::Settings,
+            Self::Withdrawal { .. } => Class::Withdrawal,
         }
     }
 }

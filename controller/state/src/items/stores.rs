@@ -56,7 +56,7 @@ const SEARCHABLE_BYTES: u8 = 5;
 struct Summary {
     /// Its originals by status. There are two if both sites have added the file at the same time.
     counts: [i64; 3],
-    /// [`Searchable::id`], and the id of its passages.
+    /// [`Searchable::id`], and the id of its passages. A withdrawn file has none.
     searchable: Option<[ItemId; 2]>,
     searchable_bytes: i64,
 }
@@ -88,8 +88,7 @@ impl Summary {
         let [counts @ .., id, passages, bytes] = unpack::<6>(value);
         Self {
             counts: counts.map(|count| count as i64),
-            searchable: (counts[Status::Completed as usize] > 0)
-                .then(|| [id, passages].map(item_id)),
+            searchable: (passages != 0).then(|| [id, passages].map(item_id)),
             searchable_bytes: bytes as i64,
         }
     }
@@ -147,6 +146,25 @@ impl State {
     pub fn newest_attributes(&self, original: &Item) -> Option<Item> {
         self.children(&original.project, original.id, Class::Attributes)
             .next_back()
+    }
+
+    /// The latest [`Kind::Withdrawal`] of a file in a store. It also covers an original that the other site has
+    /// added meanwhile.
+    pub fn newest_withdrawal(&self, originals: &[Item]) -> Option<Item> {
+        let newest = |original: &Item| {
+            self.children(&original.project, original.id, Class::Withdrawal)
+                .next_back()
+        };
+        originals
+            .iter()
+            .filter_map(newest)
+            .max_by_key(|item| item.id)
+    }
+
+    /// Whether searches leave out the file with these [`State::originals`].
+    pub fn is_withdrawn(&self, originals: &[Item]) -> bool {
+        self.newest_withdrawal(originals)
+            .is_some_and(|item| item.kind == Kind::Withdrawal { is_withdrawn: true })
     }
 
     /// The item with the current label of a store.
@@ -227,7 +245,10 @@ impl State {
                 }
                 self.refresh_summary(project, store, file);
             }
-            (Kind::Attributes | Kind::Replacement, &[store, file, ..]) => {
+            (
+                Kind::Attributes | Kind::Replacement | Kind::Withdrawal { .. },
+                &[store, file, ..],
+            ) => {
                 self.refresh_own_summary(project, store, file);
             }
             _ => {}
@@ -288,12 +309,15 @@ impl State {
         }
         let entries = self.bulk.entries(originals(project, store, file).all());
         let all = entries.filter_map(|entry| self.whole_item(project, last_id(entry)));
-        for original in all.filter(|original| !self.is_retired(original)) {
+        let current = Vec::from_iter(all.filter(|original| !self.is_retired(original)));
+        let is_withdrawn = self.is_withdrawn(&current);
+        for original in current {
             let reading = self.current_reading(&original);
             let ending = self.ending(&reading);
             let status = Status::of(ending.as_ref());
             summary.counts[status as usize] += 1;
             if let (Status::Completed, Some(passages), None) = (status, ending, summary.searchable)
+                && !is_withdrawn
             {
                 let found = Searchable {
                     reading,

@@ -90,6 +90,8 @@ impl Decision {
         match &self.setting {
             Setting::Deployment(_, Some(deployment)) => deployment.engine.level(),
             Setting::Filter(_, Some(filter)) => filter.level(),
+            Setting::Project(project) => project.policy.level(),
+            Setting::Key(_, Some(key)) => key.policy.level(),
             Setting::Options(_, options) => options.level(),
             Setting::DeploymentFields { deployment, .. } => {
                 deployment.engine.level().max(level::FOURTH)

@@ -8,7 +8,7 @@ use izar_state::access::controls::{Access, Guard};
 use izar_state::access::filters::Filter;
 use izar_state::access::keys;
 use izar_state::access::nonces::Nonce;
-use izar_state::access::policy::Policy;
+use izar_state::access::policy::{Operation, Policy};
 use izar_state::access::removals::Removal;
 use izar_state::access::safeguards::Safeguards;
 use izar_state::access::tenants::Named;
@@ -143,6 +143,8 @@ impl Draw {
             key: self.key_pair()?.id.clone(),
             policy: Policy {
                 burst: Some(random_range(1..100)),
+                operations: rand::random_bool(0.3)
+                    .then(|| vec![Operation::Chat, Operation::Files, Operation::Documents]),
                 ..Policy::default()
             },
         })
@@ -664,6 +666,8 @@ impl Draw {
             true => put(Some(Kind::Attributes), &[&document]),
             false => put(Some(Kind::Settings { space: None }), &[&store]),
         };
+        let is_withdrawn = random();
+        put(Some(Kind::Withdrawal { is_withdrawn }), &[&document]);
         Some(commands)
     }
 

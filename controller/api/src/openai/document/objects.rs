@@ -121,6 +121,18 @@ pub fn routes() -> Vec<Route> {
             document,
         )
         .post(),
+        get(
+            "/v1/vector_stores/{id}/files/{file}/withdraw",
+            "Takes a document out of all searches, and keeps it",
+            document,
+        )
+        .post(),
+        get(
+            "/v1/vector_stores/{id}/files/{file}/reinstate",
+            "Lets searches find a withdrawn document again",
+            document,
+        )
+        .post(),
         post(
             "/v1/vector_stores/{id}/file_batches",
             "Adds several documents",

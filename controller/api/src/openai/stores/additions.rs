@@ -4,7 +4,9 @@ use izar_common::id::ItemId;
 use izar_gateway::request::Taken;
 use izar_inference::error::Error;
 use izar_inference::items::{File, following, repeating};
-use izar_services::knowledge::{self, Document, Store, documents_of, readings, versions};
+use izar_services::knowledge::{
+    self, Document, Store, documents_of, readings, versions, withdrawals,
+};
 use izar_state::expected::Expected;
 use izar_state::items::stores::Status;
 use izar_state::items::{Item, Kind};
@@ -246,10 +248,23 @@ async fn try_add(
             handles.items.put_if(expected, item, &label).await?
         }
     };
+    if withdrawals::is_withdrawn(knowledge, &old) && is_copy(handles, store, one)? {
+        withdrawals::set(knowledge, caller, std::slice::from_ref(&document), true).await?;
+    }
     for old in &old {
         versions::replace(knowledge, caller, old, &document).await?;
     }
     Ok(document)
+}
+
+/// Whether a file has the content of the one that it replaces, and so corrects nothing but a name or a lifetime.
+fn is_copy(handles: &Handles, store: &Item, one: &Checked) -> Result<bool, Error> {
+    let find = |id| handles.items.find(&store.project, id, |_| true);
+    Ok(match one.replaces {
+        // A file's kind has its digest.
+        Some(old) => find(old)?.kind == find(one.file)?.kind,
+        None => false,
+    })
 }
 
 /// Refuses what contradicts the documents that the store has.

@@ -13,7 +13,9 @@ use izar_gateway::body;
 use izar_gateway::request::Taken;
 use izar_inference::error::Error;
 use izar_inference::items::{Failure, File};
-use izar_services::knowledge::{Base, Outcome, documents_of, file_of, readings, versions};
+use izar_services::knowledge::{
+    Base, Outcome, documents_of, file_of, readings, versions, withdrawals,
+};
 use izar_state::items::stores::Status;
 use izar_state::items::{Item, Kind};
 use serde::Deserialize;
@@ -22,7 +24,7 @@ use serde_json::{Value, json};
 
 use super::additions::{Addition, Attributes, Chunking, FILES, add, check};
 use super::{Handles, base, named, refuse_expiry};
-use crate::openai::objects::{self, Answered, BATCH, FILE, Page, Routes, STORE, answer};
+use crate::openai::objects::{self, Answered, BATCH, FILE, Page, READERS, Routes, STORE, answer};
 
 /// Tells OpenAI's packages how often to ask whether a file is indexed, instead of every second.
 const POLL_AFTER_MS: (&str, u32) = ("openai-poll-after-ms", 100);
@@ -45,28 +47,22 @@ struct Change {
     attributes: Option<Attributes>,
     /// Refuses the change unless the document has these. OpenAI does not have this.
     expected_attributes: Option<Attributes>,
+    /// It is only read to refuse a change, which a client must not believe to have made.
+    withdrawn: Option<bool>,
 }
 
 pub fn routes(routes: Routes<Handles>) -> Routes<Handles> {
     routes
         .add(MethodFilter::POST, "/v1/vector_stores/{id}/files", create)
-        .add(
-            MethodFilter::GET,
-            "/v1/vector_stores/{id}/files",
-            list::of_store,
-        )
-        .add(
-            MethodFilter::GET,
-            "/v1/vector_stores/{id}/files/{file}",
-            show,
-        )
+        .read(READERS, "/v1/vector_stores/{id}/files", list::of_store)
+        .read(READERS, "/v1/vector_stores/{id}/files/{file}", show)
         .add(
             MethodFilter::POST,
             "/v1/vector_stores/{id}/files/{file}",
             change,
         )
-        .add(
-            MethodFilter::GET,
+        .read(
+            READERS,
             "/v1/vector_stores/{id}/files/{file}/content",
             content,
         )
@@ -79,6 +75,16 @@ pub fn routes(routes: Routes<Handles>) -> Routes<Handles> {
             MethodFilter::POST,
             "/v1/vector_stores/{id}/files/{file}/reindex",
             reindex,
+        )
+        .add(
+            MethodFilter::POST,
+            "/v1/vector_stores/{id}/files/{file}/withdraw",
+            withdraw,
+        )
+        .add(
+            MethodFilter::POST,
+            "/v1/vector_stores/{id}/files/{file}/reinstate",
+            reinstate,
         )
         .add(
             MethodFilter::POST,
@@ -114,6 +120,10 @@ async fn change(handles: Arc<Handles>, taken: Taken) -> Answered {
     let base = base(&handles, &taken).await?;
     let documents = named_documents(&handles, &taken)?;
     let change: Change = body::parse(&taken.body)?;
+    if change.withdrawn == Some(!withdrawals::is_withdrawn(&handles.knowledge, &documents)) {
+        let reason = "post to the document's `/withdraw` or `/reinstate` instead";
+        return Err(Error::unsupported("withdrawn", reason));
+    }
     let Attributes(attributes) = change.attributes.unwrap_or_default();
     // If both sites have added the file, the client has only seen the first document.
     let mut was = change.expected_attributes.as_ref().map(|was| &was.0);
@@ -188,6 +198,24 @@ async fn reindex(handles: Arc<Handles>, taken: Taken) -> Answered {
     Box::pin(base.embedder_for_queries(&handles.knowledge, &taken.caller, &taken.ctx)).await?;
     readings::begin(&handles.knowledge, &taken.caller, &base, &documents[0]).await?;
     answer(&object(&handles, &base, &documents[0]).await?)
+}
+
+async fn withdraw(handles: Arc<Handles>, taken: Taken) -> Answered {
+    set_withdrawn(&handles, &taken, true).await
+}
+
+async fn reinstate(handles: Arc<Handles>, taken: Taken) -> Answered {
+    set_withdrawn(&handles, &taken, false).await
+}
+
+async fn set_withdrawn(handles: &Handles, taken: &Taken, is_withdrawn: bool) -> Answered {
+    let base = base(handles, taken).await?;
+    let documents = named_documents(handles, taken)?;
+    let pending_at =
+        withdrawals::set(&handles.knowledge, &taken.caller, &documents, is_withdrawn).await?;
+    let mut document = object(handles, &base, &documents[0]).await?;
+    document["pending_at"] = json!(pending_at);
+    answer(&document)
 }
 
 async fn create_batch(handles: Arc<Handles>, taken: Taken) -> Answered {
@@ -303,6 +331,8 @@ async fn object(handles: &Handles, base: &Base, document: &Item) -> Result<Value
     let replaced = versions::replaced_files(knowledge, document);
     let replaces = Vec::from_iter(replaced.iter().map(|file| format!("{FILE}{file}")));
     let needs_reindex = readings::needs_repeating(knowledge, base, document).await?;
+    let originals = documents_of(knowledge, &base.item, file_of(document));
+    let is_withdrawn = withdrawals::is_withdrawn(knowledge, &originals);
     let reindexing = match handles.items.owned(document, &Kind::Document).last() {
         None => Value::Null,
         Some(reading) => {
@@ -330,7 +360,7 @@ async fn object(handles: &Handles, base: &Base, document: &Item) -> Result<Value
         "status": status(ending.as_ref()), "last_error": error, "usage_bytes": ending.map_or(0, |item| item.bytes),
         "filename": label.filename, "attributes": label.attributes,
         "chunking_strategy": {"type": "static", "static": size},
-        "file_bytes": file.bytes, "reindexing": reindexing,
+        "file_bytes": file.bytes, "reindexing": reindexing, "withdrawn": is_withdrawn,
         "warnings": outcome.warnings, "replaces": replaces, "needs_reindex": needs_reindex,
         "expires_after": lifetime, "expires_at": lifetime_s.map(|seconds| objects::created(&file) + seconds),
     }))

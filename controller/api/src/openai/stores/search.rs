@@ -185,6 +185,7 @@ fn result(source: &Source) -> Value {
     let mut result = json!({
         "file_id": format!("{FILE}{}", source.file), "filename": source.filename, "score": source.score,
         "attributes": source.attributes, "heading": source.passage.heading, "page": source.passage.page,
+        "created_at": source.document.0.ms() / 1000, "warnings": source.warnings,
     });
     if let Some(subject) = source
         .passage
@@ -255,6 +256,7 @@ mod tests {
             score: 1.0,
             is_titled: false,
             reranked: None,
+            warnings: None,
             passage: Passage::default(),
         };
         let cited = |text| {

@@ -373,6 +373,54 @@ fn only_the_newest_version_is_found_in_whichever_order_the_items_arrive() {
     }
 }
 
+fn withdrawal(id: u128, is_withdrawn: bool, [file, original]: [u128; 2]) -> Command {
+    put(
+        id,
+        Kind::Withdrawal { is_withdrawn },
+        &[STORE, file, original],
+    )
+}
+
+#[test]
+fn the_newest_withdrawal_counts_in_whichever_order_the_items_arrive() {
+    for seed in 0..40 {
+        let mut commands = [10, 20].map(document).concat();
+        commands.extend([
+            withdrawal(13, true, [10, 11]),
+            // Neither the other site's original, nor a new reading, nor new attributes bring it back.
+            put(14, Kind::Document, &[STORE, 10]),
+            put(15, Kind::Passages, &[STORE, 10, 14]),
+            put(16, Kind::Document, &[STORE, 10, 11]),
+            put(17, Kind::Passages, &[STORE, 10, 11, 16]),
+            put(18, Kind::Attributes, &[STORE, 10, 11]),
+            withdrawal(23, true, [20, 21]),
+            withdrawal(24, false, [20, 21]),
+        ]);
+        commands.shuffle(&mut StdRng::seed_from_u64(seed));
+        let mut state = with_store();
+        state.head.level = level::FOURTH;
+        for command in commands {
+            let Command::Items(Order::Put(part, sealed)) = command else {
+                unreachable!()
+            };
+            apply(
+                &mut state,
+                vec![Command::Items(Order::Import(part, sealed))],
+            );
+        }
+        for state in [&state, &rebuilt(&state)] {
+            assert_eq!(found(state), [(21, None)], "seed {seed}");
+            assert_eq!(
+                listed(|window| state.store_page(&store(), None, window)),
+                [10, 20]
+            );
+            assert_eq!(state.store_totals(&store()).searchable, 1);
+        }
+        complete(&mut state, remove(10));
+        assert_eq!(visible(&state), [STORE, 20, 21, 22, 23, 24]);
+    }
+}
+
 #[test]
 fn a_version_stays_until_its_successor_has_passages_and_is_erased_with_it() {
     let mut state = with_store_at_level_3();

@@ -1,0 +1,60 @@
+//! Picks those warnings of a document that the reader of one passage must see. In doubt, a warning is shown.
+
+use izar_documents::document::Warning;
+
+/// The warnings that may concern a page. Each lists only that page, or none if its place is not known.
+pub fn of_page(mut all: Vec<Warning>, page: Option<u32>) -> Vec<Warning> {
+    let Some(page) = page else {
+        return all;
+    };
+    all.retain_mut(|warning| {
+        let (pages, has_more) = match std::mem::take(&mut warning.pages) {
+            pages if pages.is_empty() => named_pages(&warning.message).unwrap_or_default(),
+            pages => (pages, false),
+        };
+        if pages.contains(&page) {
+            warning.pages.push(page);
+            return true;
+        }
+        pages.last().is_none_or(|last| has_more && page > *last)
+    });
+    all
+}
+
+/// The pages in a message, and whether later ones follow. Up to version 0.3.0, they were stored only there.
+fn named_pages(message: &str) -> Option<(Vec<u32>, bool)> {
+    let (list, _) = message.split_once(" (page")?.1.split_once(')')?;
+    let pages = list.split([' ', ',']).filter_map(|word| word.parse().ok());
+    Some((pages.collect(), list.ends_with("and more")))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Which of the pages 1 to 6 get a warning.
+    fn warned(place: &str, pages: &[u32]) -> Vec<u32> {
+        let message = format!("comments: 3{place}; they are left out");
+        let stored = json!([{"code": "comments", "count": 3, "message": message, "pages": pages}]);
+        let all: Vec<Warning> = serde_json::from_value(stored).unwrap();
+        assert_eq!(of_page(all.clone(), None), all);
+        (1..=6)
+            .filter(|page| !of_page(all.clone(), Some(*page)).is_empty())
+            .collect()
+    }
+
+    #[test]
+    fn a_warning_reaches_its_pages_or_else_all() {
+        assert_eq!(warned(" (pages 2, 4 and more)", &[2, 4, 6]), [2, 4, 6]);
+        assert_eq!(warned("", &[]), [1, 2, 3, 4, 5, 6]);
+    }
+
+    #[test]
+    fn an_old_warning_reaches_every_page_that_its_message_does_not_rule_out() {
+        assert_eq!(warned(" (page 2)", &[]), [2]);
+        assert_eq!(warned(" (pages 2, 4)", &[]), [2, 4]);
+        assert_eq!(warned(" (pages 2, 4 and more)", &[]), [2, 4, 5, 6]);
+    }
+}
