@@ -10,6 +10,8 @@ const READ_MS = 4_000;
 const WRITE_MS = 15_000;
 /** The same for long lists, and for calls that wait for agents or disks. */
 export const SLOW_MS = 60_000;
+/** The same for a whole file, on a slow network. */
+const FILE_MS = 600_000;
 /** Streams send something every 15 s. After this time without a byte, the controller is gone. */
 const SILENCE_MS = 40_000;
 /** How often a call is tried while it exceeds a key's requests per second. */
@@ -89,6 +91,9 @@ export function call(method, path, body, secret = session.projectSecret) {
   return withinRate(() => (method === "GET" ? read(path, secret, WRITE_MS) : write(method, path, body, secret, SLOW_MS)));
 }
 
+/** Reads a file from the ordinary API. @returns {Promise<Blob>} */
+export const download = (path) => withinRate(() => read(path, session.projectSecret, FILE_MS, undefined, "blob"));
+
 /** All pages of a list of the ordinary API. */
 export async function everything(path) {
   const rows = [];
@@ -126,12 +131,12 @@ export async function* lines(response, controller) {
 }
 
 /** Tries each controller once. */
-async function read(path, secret, ms, body) {
+async function read(path, secret, ms, body, form = "json") {
   for (let left = origins.length; left > 0; left--) {
     const [tried] = origins;
     try {
       const response = await send(body ? "POST" : "GET", path, { body, secret, signal: AbortSignal.timeout(ms) });
-      return await response.json();
+      return await response[form]();
     } catch (error) {
       if (error instanceof Refusal) throw error;
       if (origins[0] === tried) origins.push(origins.shift());

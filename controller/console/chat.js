@@ -1,12 +1,12 @@
 // @ts-check
-// The playground: a chat with any model of a project's key, through the ordinary API.
+// The playground: a chat with any model of a project's key, or with two side by side, through the ordinary API.
 
 import { Answer } from "./answer.js";
 import { Refusal, everything } from "./api.js";
+import { attachments, preview } from "./attachments.js";
 import { button, form, h } from "./dom.js";
 import { amount, choice, converted, filled, grid, lines, more, text } from "./forms.js";
 import { copySources } from "./formula.js";
-import { attachments, preview } from "./images.js";
 import { failure, panel } from "./parts.js";
 import { may, servedModels, withKey } from "./project-key.js";
 import { t } from "./text.js";
@@ -39,11 +39,12 @@ export const chat = (state, store) =>
 
 /** @param {OwnKey} key @param {boolean} mayExplain */
 function playground(key, mayExplain) {
-  /** @type {Fields[]} */
-  let messages = [];
-  /** @type {AbortController | null} */
-  let running = null;
-  const [settings, images] = [parameters(key), attachments()];
+  /** @type {Fields[][]} The messages of each side, so that no model reads the other's answers. */
+  let histories = [[]];
+  /** @type {AbortController[]} */
+  let running = [];
+  const abort = () => running.forEach((controller) => controller.abort());
+  const [settings, files] = [parameters(key), attachments()];
   const log = h("div", {
     class: "log",
     role: "log",
@@ -57,10 +58,10 @@ function playground(key, mayExplain) {
     placeholder: t("Enter sends, Shift+Enter starts a new line"),
   });
   const start = h("button", { class: "primary" }, t("Send"));
-  const stop = button(t("Stop"), () => running?.abort(), { hidden: true });
+  const stop = button(t("Stop"), abort, { hidden: true });
   prompt.input.onpaste = ({ clipboardData }) => {
     // Office programs copy a picture along with every text.
-    if (clipboardData && !clipboardData.types.includes("text/plain")) images.add([...clipboardData.files]);
+    if (clipboardData && !clipboardData.types.includes("text/plain")) files.paste([...clipboardData.files]);
   };
   prompt.input.onkeydown = (event) => {
     // With an input method, Enter also picks a word. Safari reports that only by the key code.
@@ -78,33 +79,42 @@ function playground(key, mayExplain) {
   }
 
   async function submit() {
-    if (running) return;
-    const [words, pictures, history] = [prompt.read(), images.take(), messages];
-    const parts = pictures.map(({ url }) => ({ type: "image_url", image_url: { url } }));
+    if (running.length > 0) return;
+    const [words, attached, models] = [prompt.read(), files.take(), settings.chosenModels()];
+    const parts = attached.map((one) => one.part);
     const question = { role: "user", content: parts.length > 0 ? [{ type: "text", text: words }, ...parts] : words };
-    const [answer, controller] = [new Answer(mayExplain, follow), new AbortController()];
+    // A model that joins later continues the first one's conversation.
+    const sides = (histories = models.map((_, side) => histories[side] ?? [...histories[0]]));
+    const answers = models.map(() => new Answer({ explain: mayExplain, open: may(key, "documents") }, follow));
+    const shown = answers.map((answer) => answer.element);
     log.append(
-      h("div", { class: "question" }, h("div", { class: "row" }, pictures.map(preview)), words),
-      answer.element,
+      h("div", { class: "question" }, h("div", { class: "row" }, attached.map(preview)), words),
+      shown.length > 1 ? h("div", { class: "sides" }, shown) : shown[0],
     );
-    [running, start.hidden, stop.hidden, prompt.input.value, followed] = [controller, true, false, "", 0];
+    running = models.map(() => new AbortController());
+    [start.hidden, stop.hidden, prompt.input.value, followed] = [true, false, "", 0];
     prompt.input.focus();
     follow();
-    try {
-      await answer.stream(settings.request([...history, question]), controller);
-      history.push(question, { role: "assistant", content: answer.text });
-    } catch (error) {
-      if (controller.signal.reason?.name !== "AbortError")
-        answer.element.append(failure(explanation(error, parts.length > 0)));
-      if (history === messages) prompt.input.value ||= words;
-      follow();
+
+    /** @param {Answer} answer @param {number} side */
+    async function ask(answer, side) {
+      try {
+        await answer.stream(settings.request(models[side], [...sides[side], question]), running[side]);
+        sides[side].push(question, { role: "assistant", content: answer.text });
+      } catch (error) {
+        if (running[side].signal.reason?.name !== "AbortError")
+          answer.element.append(failure(explanation(error, parts)));
+        if (sides === histories) prompt.input.value ||= words;
+        follow();
+      }
     }
-    [running, start.hidden, stop.hidden] = [null, false, true];
+    await Promise.all(answers.map(ask));
+    [running, start.hidden, stop.hidden] = [[], false, true];
   }
 
   function clear() {
-    running?.abort();
-    messages = [];
+    abort();
+    histories = [[]];
     log.replaceChildren();
   }
 
@@ -115,30 +125,37 @@ function playground(key, mayExplain) {
       "div",
       { class: "card chat" },
       log,
-      images.element,
+      files.element,
       prompt.element,
-      h("div", { class: "row end" }, button(t("New chat"), clear), images.picker, start, stop),
+      h("div", { class: "row end" }, button(t("New chat"), clear), files.pickers, start, stop),
     ),
     settings.element,
   );
-  return { key: key.id, element, offer: settings.offer };
+  /** @param {OwnKey} now The same key, whose operations may have changed. @param {string} [store] */
+  function offer(now, store) {
+    key = now;
+    return settings.offer(now, store);
+  }
+  return { key: key.id, element, offer };
 }
 
-/** @param {unknown} error @param {boolean} hadImages */
-function explanation(error, hadImages) {
+/** @param {unknown} error @param {Fields[]} parts */
+function explanation(error, parts) {
   if (!(error instanceof Refusal)) return t("The connection was lost. Send the message again.");
-  const message = hadImages
-    ? t("The server refused this message with its images: {0}", error.message)
+  const message = parts.length > 0
+    ? t("The server refused this message with its attachments: {0}", error.message)
     : t("The server refused this message: {0}", error.message);
   return { message, original: error.original };
 }
 
 /** @param {OwnKey} key */
 function parameters(key) {
-  const [models, stores] = [choice(t("Deployment"), [], "", { required: true }), choice(t("Knowledge base"), [])];
+  const [models, store] = [choice(t("Deployment"), [], "", { required: true }), choice(t("Knowledge base"), [])];
   // A key may be allowed to use what it may not list.
   const model = may(key, "models") ? models : text(t("Deployment"), key.policy.models?.[0], { required: true });
-  const store = may(key, "files") ? stores : text(t("Knowledge base"), "", { placeholder: "vs_…" });
+  const others = choice(t("Compare with"), []);
+  const other = may(key, "models") ? others : text(t("Compare with"), "", { placeholder: t("none") });
+  const chosenModels = () => (other.read() ? [model.read(), other.read()] : [model.read()]);
   const system = lines(t("System prompt"), "", { rows: 4 });
   const usual = { placeholder: t("default") };
   const hasQuota = (key.policy.tokens_per_day ?? key.project.policy.tokens_per_day) !== null;
@@ -162,9 +179,10 @@ function parameters(key) {
     stop: text("stop"),
   };
 
-  /** @param {Fields[]} messages */
-  const request = (messages) => ({
-    ...filled({ model, ...basic, ...rare }),
+  /** @param {string} name @param {Fields[]} messages */
+  const request = (name, messages) => ({
+    model: name,
+    ...filled({ ...basic, ...rare }),
     messages: system.read().trim() ? [{ role: "system", content: system.read() }, ...messages] : messages,
     ...(store.read() && { file_search: { vector_store_ids: [store.read()] } }),
   });
@@ -180,12 +198,13 @@ function parameters(key) {
       usable.map((one) => one.id),
       models.read() || usable.find((one) => one.ready)?.id,
     );
+    others.offer([["", t("none")], ...usable.map((one) => one.id)]);
     store.element.hidden = !may(now, "search");
     /** @param {Store[]} all */
-    const fill = (all) => stores.offer([["", t("none")], ...all.map((one) => [one.id, one.name || one.id])], chosen);
+    const fill = (all) => store.offer([["", t("none")], ...all.map((one) => [one.id, one.name || one.id])], chosen);
     // This list needs a quorum, which a chat may not, so only a chosen knowledge base waits for it.
     const listed =
-      may(now, "files") && everything("/v1/vector_stores").then(fill, () => stores.offer([["", t("unavailable")]]));
+      may(now, "search") && everything("/v1/vector_stores").then(fill, () => store.offer([["", t("unavailable")]]));
     if (chosen) await listed;
     return usable.length > 0 || model !== models;
   }
@@ -193,10 +212,11 @@ function parameters(key) {
     "div",
     { class: "card stack parameters" },
     model.element,
+    other.element,
     store.element,
     system.element,
     grid(basic),
     more(rare),
   );
-  return { element, request, offer };
+  return { element, chosenModels, request, offer };
 }

@@ -2,13 +2,15 @@
 // Knowledge bases and their documents: what was read of each, and what a search finds.
 //
 // They belong to a project, so this uses the ordinary API and a key with access to that project's data.
+// Without the operation `files`, it only reads.
 
 import { call, everything, withinRate } from "./api.js";
 import { button, confirm, form, h, told } from "./dom.js";
 import { filePicker, filled, flag, grid, lines, more, text } from "./forms.js";
 import { reworded, rewordedGap } from "./messages.js";
-import { Loaded, action, inform, listing, muted, panel, passage } from "./parts.js";
+import { Loaded, action, inform, listing, muted, panel } from "./parts.js";
 import { may, servedModels, withKey } from "./project-key.js";
+import { originalButton, passage } from "./sources.js";
 import { date, number, size, t } from "./text.js";
 import { uploads } from "./uploads.js";
 import { badge } from "./views.js";
@@ -20,10 +22,12 @@ const PASSAGES = 100;
 const UNUSED = 100;
 /** @type {Record<string, string>} */
 const STATES = { completed: "ready", in_progress: "reading" };
+/** @param {StoredFile} file */
+const stateOf = (file) => (file.withdrawn ? "withdrawn" : (STATES[file.status] ?? file.status));
 
 /** @param {State} state @param {string} [id] */
 export const documents = (state, id) =>
-  withKey(state, "files", (key) => (id ? storePage(state, key, id) : storeList(state, key)));
+  withKey(state, "documents", (key) => (id ? storePage(state, key, id) : storeList(state, key)));
 
 /** @param {State} state @param {OwnKey} key @returns {Page} */
 function storeList(state, key) {
@@ -52,7 +56,7 @@ function storeList(state, key) {
         [t("Embedding model"), (row) => row.model],
         [t("Documents"), (row) => number(row.file_counts.total), "number"],
         [t("Size"), (row) => size(row.usage_bytes), "number"],
-        [t("Actions"), (row) => button(t("Remove"), () => remove(row)), "actions"],
+        [t("Actions"), (row) => may(key, "files") && button(t("Remove"), () => remove(row)), "actions"],
       ]),
     );
   const fixed = h(
@@ -61,7 +65,7 @@ function storeList(state, key) {
     action(state, t("New knowledge base"), () => create(key), { class: "primary" }),
     action(state, t("Unused files"), showUnused),
   );
-  return { fixed, live };
+  return may(key, "files") ? { fixed, live } : { live };
 }
 
 /**
@@ -149,6 +153,17 @@ function storePage(state, key, id) {
       call("POST", `${path}/files/${file.id}`, { attributes: JSON.parse(json.read()) }).then(data.reload),
     );
   }
+  /** @param {StoredFile} file */
+  function toggleWithdrawal(file) {
+    const [route, verb, effect] = file.withdrawn
+      ? ["reinstate", t("Reinstate"), t("Searches will find it again.")]
+      : ["withdraw", t("Withdraw from searches"), t("No new search in this knowledge base will find it. Nothing is erased.")];
+    confirm({ title: file.filename, effect, verb }, async () => {
+      const { pending_at } = await call("POST", `${path}/files/${file.id}/${route}`, {});
+      if (pending_at) state.notify(t("Site {0} does not have this change yet. Repeat it there.", pending_at), true);
+      await data.reload();
+    });
+  }
 
   const head = panel(
     () => call("GET", path),
@@ -162,7 +177,7 @@ function storePage(state, key, id) {
       ),
       store.needs_reindex &&
         h("p", { class: "warning" }, t("Some documents are outdated. Run izar knowledge reindex {0}", store.id)),
-      adding.zone,
+      may(key, "files") && adding.zone,
       may(key, "search") && searchBox(path),
     ],
   );
@@ -171,14 +186,14 @@ function storePage(state, key, id) {
     data.show((rows) =>
       listing(
         state,
-        { title: t("Documents"), rows, words: (file) => [file.filename, t(STATES[file.status] ?? file.status)] },
+        { title: t("Documents"), rows, words: (file) => [file.filename, t(stateOf(file))] },
         [
           [
             t("Name"),
             (file) => [file.filename, Object.entries(file.attributes).map((pair) => muted(pair.join("=")))],
             "text",
           ],
-          [t("State"), (file) => badge(STATES[file.status] ?? file.status)],
+          [t("State"), (file) => badge(stateOf(file))],
           [t("Size"), (file) => size(file.file_bytes), "number"],
           [t("Created"), (file) => date(file.created_at * 1000)],
           [
@@ -194,9 +209,13 @@ function storePage(state, key, id) {
             (file) => [
               file.status === "completed" &&
                 button(t("What was read"), () => inform(file.filename, passages(`${path}/files/${file.id}`))),
-              filePicker(t("Replace"), ([next]) => next && adding.send(next, { replaces: file.id })),
-              button(t("Attributes"), () => changeAttributes(file)),
-              button(t("Remove"), () => remove(file)),
+              originalButton(file.id, file.filename),
+              may(key, "files") && [
+                filePicker(t("Replace"), ([next]) => next && adding.send(next, { replaces: file.id })),
+                button(t("Attributes"), () => changeAttributes(file)),
+                button(file.withdrawn ? t("Reinstate") : t("Withdraw from searches"), () => toggleWithdrawal(file)),
+                button(t("Remove"), () => remove(file)),
+              ],
             ],
             "actions many",
           ],
@@ -215,7 +234,7 @@ function passages(path, after = "0") {
   const load = () => call("GET", `${path}/content?limit=${PASSAGES}&after=${after}`);
   return panel(load, ({ data, next_page }) => {
     const next = button(t("Show more"), () => next_page && next.replaceWith(passages(path, next_page)));
-    return [data.map(passage), next_page && next];
+    return [data.map((one) => passage(one)), next_page && next];
   }).element;
 }
 
@@ -228,7 +247,7 @@ function searchBox(path) {
     found.replaceChildren(
       panel(load, ({ data }) =>
         data.length > 0
-          ? data.map((hit) => passage({ ...hit, text: hit.content[0].text }))
+          ? data.map((hit) => passage({ ...hit, text: hit.content[0].text }, true))
           : muted(t("Nothing to show.")),
       ).element,
     );

@@ -12,9 +12,18 @@ const KEEP_MS = 600_000;
 
 /** @param {string} name @param {BlobPart[]} parts @param {string} type */
 export function save(name, parts, type) {
+  h("a", { href: address(parts, type), download: name }).click();
+}
+
+/**
+ * A temporary address. It has the console's origin, so `type` must be none that a browser runs.
+ * @param {BlobPart[]} parts
+ * @param {string} type
+ */
+export function address(parts, type) {
   const href = URL.createObjectURL(new Blob(parts, { type }));
-  h("a", { href, download: name }).click();
   setTimeout(() => URL.revokeObjectURL(href), KEEP_MS);
+  return href;
 }
 
 /**

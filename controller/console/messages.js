@@ -35,6 +35,15 @@ export function rewordedGap({ code, count, message }) {
   return { message: `${what}：${count}${place}。${advice}。` };
 }
 
+/**
+ * What the header X-Izar-Omitted names, such as the warnings of an attached document.
+ * @param {string} header
+ */
+export function omissions(header) {
+  const codes = new Set(header.match(/=[a-z]\w*/gi)?.map((found) => found.slice(1)));
+  return [...codes].map((code) => (language !== "en" && GAPS[code]?.[0]) || t(code.replaceAll("_", " ")));
+}
+
 /** @param {AuditRecord} entry */
 export function summary({ event, summary: english, record }) {
   if (language === "en") return english || event;

@@ -61,7 +61,7 @@ const ACCESS = [
 const PROJECT = [
   { name: "own", title: t("My key"), open: own },
   { name: "chat", title: t("Playground"), open: chat, operation: "chat", unfiltered: true },
-  { name: "documents", title: t("Knowledge bases"), open: documents, operation: "files" },
+  { name: "documents", title: t("Knowledge bases"), open: documents, operation: "documents" },
 ];
 
 /**

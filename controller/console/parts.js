@@ -183,19 +183,3 @@ export function copyable(title, text) {
   });
   return h("div", { class: "copyable" }, h("div", { class: "row" }, h("b", null, title), copy), block);
 }
-
-/**
- * A passage of a document, and where it is from.
- * @param {Passage} one
- */
-export function passage({ index, filename, heading, page, read_by, score, text }) {
-  const about = [
-    filename,
-    heading,
-    page && t("page {0}", page),
-    read_by && t("read by {0}", read_by),
-    score !== undefined && t("score {0}", score.toFixed(2)),
-  ];
-  const body = text.startsWith(`${heading}\n`) ? text.slice(heading.length + 1) : text;
-  return h("div", { class: "passage" }, muted(index && `[${index}] `, about.filter(Boolean).join(" · ")), body);
-}

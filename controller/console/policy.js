@@ -5,19 +5,25 @@ import { list } from "./api.js";
 import { h } from "./dom.js";
 import { amount, changed, converted, grid, moment, names, several } from "./forms.js";
 import { muted } from "./parts.js";
+import { withImplied } from "./project-key.js";
 import { allRoutes } from "./routes.js";
 import { date, number, t } from "./text.js";
 import { meter } from "./views.js";
 
-const OPERATIONS = ["chat", "completions", "embeddings", "models", "usage", "files", "search", "audio", "tuning"];
+const OPERATIONS = ["chat", "completions", "embeddings", "models", "usage", "files", "search", "documents", "audio", "tuning"];
 
 /**
  * With all boxes ticked, there is no restriction.
  * @param {string[] | null} [allowed]
  */
 export function operations(allowed) {
-  const boxes = several(t("Operations"), OPERATIONS, allowed ?? OPERATIONS);
-  return converted(boxes, (chosen) => (chosen.length === OPERATIONS.length ? null : chosen));
+  const boxes = several(t("Operations"), OPERATIONS, withImplied(allowed ?? OPERATIONS));
+  boxes.element.append(h("small", null, t("“documents” opens unmasked originals. “files” includes it.")));
+  return converted(boxes, (chosen) => {
+    if (chosen.length === OPERATIONS.length) return null;
+    // During an upgrade, the name would be refused.
+    return chosen.filter((one) => one !== "documents" || !chosen.includes("files"));
+  });
 }
 
 /**

@@ -7,9 +7,12 @@ import { text } from "./forms.js";
 import { failure, muted, panel } from "./parts.js";
 import { t } from "./text.js";
 
+/** @param {string[]} operations @returns {string[]} These, and what they include. */
+export const withImplied = (operations) => (operations.includes("files") ? [...operations, "documents"] : operations);
+
 /** @param {Policy[]} policies @param {string} operation */
 export const allows = (policies, operation) =>
-  policies.every((policy) => policy.operations?.includes(operation) ?? true);
+  policies.every(({ operations }) => !operations || withImplied(operations).includes(operation));
 
 /** @param {OwnKey} key @param {string} operation */
 export const may = (key, operation) => allows([key.policy, key.project.policy], operation);

@@ -284,6 +284,7 @@ interface StoredFile {
   created_at: number;
   attributes: Record<string, string | number | boolean>;
   replaces?: string[];
+  withdrawn?: boolean;
   last_error: Coded | null;
   warnings: Gap[];
 }
@@ -293,6 +294,11 @@ interface Passage {
   heading: string;
   page: number | null;
   read_by?: string;
+  file_id?: string;
+  subject?: string;
+  created_at?: number;
+  attributes?: StoredFile["attributes"];
+  warnings?: Gap[];
   filename?: string;
   score?: number;
   index?: number;
@@ -379,6 +385,7 @@ interface TrafficReport {
 
 /** An event of a streamed chat. */
 interface Chunk {
+  model?: string;
   choices: { delta?: { content?: string; reasoning_content?: string }; finish_reason?: string }[];
   usage?: { completion_tokens: number };
   sources?: Passage[];

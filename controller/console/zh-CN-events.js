@@ -38,7 +38,12 @@ export const EVENTS = {
     "{?turn}擦除了项目 {project} 中指定的对话内容，共 {count} 轮",
     "擦除了项目 {project} 的全部对话，共 {count} 轮",
   ],
-  item_stored: ["{?kind.file}保存了文件 {item}，共 {bytes} 字节", "保存了对象 {item}，共 {bytes} 字节"],
+  item_stored: [
+    "{?kind.file}保存了文件 {item}，共 {bytes} 字节",
+    "{?kind.withdrawal.is_withdrawn}停用了文档 {owners.1}",
+    "{?kind.withdrawal}重新启用了文档 {owners.1}",
+    "保存了对象 {item}，共 {bytes} 字节",
+  ],
   item_removed: "删除了对象 {item}，连同其下属对象和用过它的对话共 {count} 项",
   model_registered: "模型 {name} 已加入模型库",
   model_removed: "删除了模型 {name} 的一个版本",

@@ -99,12 +99,12 @@ class User:
             self.press(name)
         chooser.value.set_files(files)
 
-    def say(self, message: str) -> Locator:
-        """Returns the complete answer."""
+    def say(self, message: str, answers: int = 1) -> Locator:
+        """Returns the last answer, once all are complete."""
         count = self.page.locator(".answer").count()
         self.fill({"Message": message})
         self.page.keyboard.press("Enter")
-        expect(self.page.locator(".answer")).to_have_count(count + 1)
+        expect(self.page.locator(".answer")).to_have_count(count + answers)
         expect(self.button("Send")).to_be_visible()
         return self.page.locator(".answer").last
 
