@@ -146,6 +146,17 @@ class Site(Changing):
                 for one in running:
                     one.result()
 
+    def izar(self, words: str, node: str = C1) -> str:
+        """Repeats a command that meets an election, as it may on a busy machine."""
+        deadline = time.monotonic() + 60
+        while True:
+            try:
+                return str(super().izar(words, node))
+            except Failure as error:
+                if "cannot commit changes right now" not in str(error) or time.monotonic() > deadline:
+                    raise
+            time.sleep(1)
+
     def ask(self, model: str = "echo", key: str = "", node: str = C1, **fields: Any) -> int:
         """Returns the status of a chat, or of a completion if there is a `prompt`."""
         path, body = ("completions", {}) if "prompt" in fields else ("chat/completions", CHAT)

@@ -23,8 +23,10 @@ class Machines(unittest.TestCase):
 
         def renew(days):
             for node in BOTH:
-                line = f"openssl x509 -in tls/{node}.pem -CA pki/ca.pem -CAkey pki/ca.key -days {days}"
-                (site.folder / f"tls/{node}.pem").write_text(site.run(*line.split()))
+                request = f"-x509toreq -in tls/{node}.pem -key tls/{node}.key -out request"
+                signing = f"-req -in request -CA pki/ca.pem -CAkey pki/ca.key -days {days} -out tls/{node}.pem"
+                for words in (request, signing):
+                    site.run("openssl", "x509", "-copy_extensions", "copy", *words.split())
                 site.daemons[node].send_signal(signal.SIGHUP)
 
         with (

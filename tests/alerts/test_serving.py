@@ -142,13 +142,15 @@ class Gpus(unittest.TestCase):
             for gpu in (2, 3):
                 site.izar(f"gpus release {AGENT} {gpu} --reason replaced")
 
-    def test_a_hung_driver_and_a_failed_repair(self):
-        site = self.launch('mode = "act"')
+    def test_a_missing_card_and_a_failed_repair(self):
+        site = self.launch('mode = "act"\nexpected = 4')
         site.izar("models undeploy echo")
         with site.proving("IzarGpuServerFault") as fired:
-            self.happen("hang temperature 20s")
+            self.happen("gpus 3")
+            site.restart(AGENT)
             fired(AGENT)
-            self.happen("hang temperature 0s")
+            self.happen("gpus 4")
+            site.restart(AGENT)
         with site.proving("IzarGpuRepairFailed") as fired:
             self.happen("gpu0 field 230 1", "gpu0 xid 95")
             fired("reset")
