@@ -17,9 +17,10 @@ const ROWS: usize = 32;
 /// A prime that spreads them over a matrix, and over the channels of its heads.
 const ROW_STRIDE: usize = 1_000_003;
 
-/// The largest losses without a warning. An ordinary matrix loses 0.6% in int8, and 8% in int4.
+/// The largest losses without a warning. An ordinary matrix loses 0.6% in int8, and 8% in int4;
+/// the worst of SmolLM2-135M loses three times as much.
 const LIMIT: f64 = 0.04;
-const INT4_LIMIT: f64 = 0.25;
+const INT4_LIMIT: f64 = 0.35;
 
 /// The most warnings of a process. A large model has tens of thousands of matrices.
 const WARNINGS: usize = 8;
