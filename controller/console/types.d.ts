@@ -134,11 +134,10 @@ interface Spent {
   prompt_tokens: number;
   completion_tokens: number;
   reserved_tokens: number;
-  estimated_tokens?: number;
 }
 
 type Dimension = "tenant" | "project" | "key" | "model";
-type UsageLine = Spent & Record<Dimension | "day", string>;
+type UsageLine = Spent & Record<Dimension | "day", string> & { estimated_tokens?: number };
 
 /** Days whose usage may be incomplete. */
 interface UsageGap {

@@ -194,6 +194,8 @@ impl<'a> Texts<'a> {
             repeats_model: _,
             background: _,
             reads_document: _,
+            is_schema_loose: _,
+            can_wait: _,
         } = options;
 
         if !instructions.is_empty() {
