@@ -80,7 +80,7 @@ impl Encoder {
         };
         sizes.retain(|rows| *rows <= options.max_context);
         // With weights in f32, an encoder keeps its keys in f32 too.
-        let remedy = warm_up::remedy(options, None);
+        let remedy = warm_up::remedy(&options, None);
         for rows in sizes {
             let action = format!("warming up with a step of size {rows}");
             warm_up::once(options.device, remedy, &action, || {
