@@ -334,7 +334,7 @@ pub fn memory(device: Device) -> Option<Memory> {
 }
 
 #[cfg(test)]
-mod refusals {
+mod unusable {
     use super::*;
 
     #[test]
