@@ -407,7 +407,7 @@ export default {
   "Request id": "请求 ID",
   "Requests": "请求",
   "Requests at once": "并发请求数",
-  Threads: "线程数",
+  "Threads": "线程数",
   "Requests for it will fail. The model stays in the library.": "此后对它的请求将失败。模型仍保留在模型库中。",
   "Requests in progress": "处理中的请求",
   "Requests name this as their model": "即请求中 model 字段的值",
