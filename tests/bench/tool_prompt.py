@@ -21,15 +21,12 @@ from typing import Any
 
 IZAR = Path(os.environ.get("IZAR", Path(__file__).resolve().parents[2] / "target/release/izar"))
 
-# What follows the example of a call, and what follows a result.
+# What follows the example of a call.
 WORDINGS = {
-    "plain": ("", ""),
-    "system": (
-        "\nThe result comes back in <tool_response>. Answer the user from it, without calling the tool again."
-        " If you need no tool, answer directly.",
-        "",
-    ),
-    "result": ("", "\nUse this result to answer. Call a tool only if you need more."),
+    "none": "",
+    "tagged": "\nThe result comes back in <tool_response>. Answer the user from it, without calling the tool again."
+    " If you need no tool, answer directly.",
+    "izar": "\nOnce you have a tool's result, answer the user from it. If you need no tool, answer directly.",
 }
 TOOLS = {
     "get_weather": ("The current weather in a city", "city"),
@@ -78,10 +75,8 @@ def instructions() -> str:
 
 
 def measure(ready: dict[str, Any], wording: str) -> None:
-    after_example, after_result = WORDINGS[wording]
-
     def ask(turns: list[str]) -> str:
-        messages = [{"role": "system", "content": instructions() + after_example}]
+        messages = [{"role": "system", "content": instructions() + WORDINGS[wording]}]
         messages += [{"role": ("user", "assistant")[at % 2], "content": text} for at, text in enumerate(turns)]
         body = {"model": "m", "messages": messages, "temperature": 0, "max_tokens": 40, "stop": "</tool_call>"}
         headers = {"Authorization": f"Bearer {ready['key']}", "Content-Type": "application/json"}
@@ -100,7 +95,7 @@ def measure(ready: dict[str, Any], wording: str) -> None:
         question, tool, argument, result, expected = task
         first = ask([question])
         has_called = all(word in first for word in ("<tool_call>", tool, argument))
-        shown = f"<tool_response>\n{result}\n</tool_response>{after_result}"
+        shown = f"<tool_response>\n{result}\n</tool_response>"
         return has_called, answers([question, call(tool, TOOLS[tool][1], argument), shown], expected)
 
     with ThreadPoolExecutor(len(CALLS)) as pool:

@@ -74,6 +74,9 @@ pub(super) fn describe(
     }
     text += "</tools>\nTo call a tool, write its name and arguments like this:\n";
     text += example;
+    // Without this, small models repeat their call. If it names `<tool_response>`, they write that tag
+    // themselves. tests/bench/tool_prompt.py measures both.
+    text += "\nOnce you have a tool's result, answer the user from it. If you need no tool, answer directly.";
     match messages.first_mut() {
         Some(first) if first.role == "system" => append(first, &text, "\n\n"),
         Some(first) if !has_system => first.content = format!("{text}\n\n{}", first.content).into(),
@@ -134,7 +137,8 @@ mod tests {
 To call a tool, write its name and arguments like this:
 <tool_call>
 {"name": "tool_name", "arguments": {"parameter": "value"}}
-</tool_call>"#;
+</tool_call>
+Once you have a tool's result, answer the user from it. If you need no tool, answer directly."#;
     const HISTORY: &str = r#"<assistant>I look.
 <tool_call>
 {"name": "weather", "arguments": {"city":"Batumi"}}
