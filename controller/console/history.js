@@ -55,17 +55,32 @@ export function history(state) {
   /** @param {TrafficReport} shown */
   const draw = (shown) => [
     !shown.is_complete &&
-      h("p", { class: "banner" }, t("Some requests are missing: this controller is still reading the audit trail, or lacks a part of it.")),
+      h(
+        "p",
+        { class: "banner" },
+        t("Some requests are missing: this controller is still reading the audit trail, or lacks a part of it."),
+      ),
     h(
       "p",
       { class: "muted" },
-      t("Each point covers {0}, and dashed lines mark changes. The figures are for the whole period, or for the time that you point at.", duration(shown.step_ms)),
+      t(
+        "Each point covers {0}, and dashed lines mark changes. The figures are for the whole period, or for the time that you point at.",
+        duration(shown.step_ms),
+      ),
       shown.is_folded && [" ", t("In the busiest hours, quiet projects or models are counted together as others.")],
     ),
     h("div", { class: "pairs" }, plots(shown, state.redraw)),
     firstRows(t("Changes of deployments and routes"), { rows: shown.changes }, changeColumns(choose)),
-    firstRows(t("By project"), shown.projects, shareColumns(t("Project"), (project) => choose({ project }))),
-    firstRows(t("By model"), shown.models, shareColumns(t("Deployment"), (model) => choose({ model }))),
+    firstRows(
+      t("By project"),
+      shown.projects,
+      shareColumns(t("Project"), (project) => choose({ project })),
+    ),
+    firstRows(
+      t("By model"),
+      shown.models,
+      shareColumns(t("Deployment"), (model) => choose({ model })),
+    ),
     firstRows(t("Refusals by cause"), { rows: causes(shown.total) }, [
       [t("Reason"), ([code]) => cause(code), "text"],
       [t("Refused"), ([, count]) => number(count), "number"],
@@ -77,13 +92,30 @@ export function history(state) {
 /** @param {TrafficReport} report @param {() => void} redraw */
 function plots({ steps, total, since_ms, until_ms, step_ms, changes }, redraw) {
   // A point is drawn in the middle of its step, so that a change's mark is on the right side of it.
-  const points = steps.map((step, i) => ({ ...step, from_ms: step.at_ms, at_ms: (step.at_ms + (steps[i + 1]?.at_ms ?? until_ms)) / 2 }));
+  const points = steps.map((step, i) => ({
+    ...step,
+    from_ms: step.at_ms,
+    at_ms: (step.at_ms + (steps[i + 1]?.at_ms ?? until_ms)) / 2,
+  }));
   const period = { spanMs: Math.max(1, until_ms - since_ms), stepMs: step_ms, marks: changes.map((one) => one.at_ms) };
   const quantiles = (/** @type {string} */ name) => ["p50", "p95"].map((share) => [share, `${name}_${share}_ms`]);
   return [
-    { title: t("Requests"), series: [[t("all"), "requests"], [t("errors"), "failed"], [t("refusals"), "refused"]] },
+    {
+      title: t("Requests"),
+      series: [
+        [t("all"), "requests"],
+        [t("errors"), "failed"],
+        [t("refusals"), "refused"],
+      ],
+    },
     { title: t("Time to first token (ms)"), series: quantiles("first_token") },
-    { title: t("Tokens per second"), series: [[t("generated"), "tokens_per_s"], [t("per answer, p50"), "answer_tokens_per_s_p50"]] },
+    {
+      title: t("Tokens per second"),
+      series: [
+        [t("generated"), "tokens_per_s"],
+        [t("per answer, p50"), "answer_tokens_per_s_p50"],
+      ],
+    },
     { title: t("Time in the queue (ms)"), series: quantiles("wait") },
   ].map((one) => plot(one, { points, current: total, now_ms: until_ms }, redraw, period));
 }

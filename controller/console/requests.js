@@ -24,7 +24,10 @@ addEventListener("hashchange", () => {
 /** @param {State} state @param {string} [id] @returns {Page} */
 export function requests(state, id) {
   const chosen = selection(state, sought ?? {});
-  const seconds = amount(t("Minimum duration (s)"), Number(sought?.min_duration_ms) / 1000 || null, { step: "any", max: 1e6 });
+  const seconds = amount(t("Minimum duration (s)"), Number(sought?.min_duration_ms) / 1000 || null, {
+    step: "any",
+    max: 1e6,
+  });
   const least = converted(seconds, (value) => Math.round(1000 * (value ?? 0)));
   /** @type {Loaded<Turns | undefined>} */
   const found = new Loaded(async () => sought && ask(state, "turns", { ...sought, limit: LIMIT }), state.redraw);
@@ -40,7 +43,13 @@ export function requests(state, id) {
     { class: "card stack" },
     search,
     grid({ ...chosen.settings, least }),
-    h("div", { class: "row" }, h("button", { class: "primary" }, t("Search")), button(t("Show the newest"), reset), zone()),
+    h(
+      "div",
+      { class: "row" },
+      h("button", { class: "primary" }, t("Search")),
+      button(t("Show the newest"), reset),
+      zone(),
+    ),
   );
   const live = () => [
     sought
@@ -105,7 +114,12 @@ function matches(state, { turns, searched_since_ms }) {
     empty: t("No record matches. Names must be spelled exactly."),
   };
   return [
-    earliest && h("p", { class: "warning" }, t("The list goes back to {0}. For older requests, choose an earlier end.", date(earliest))),
+    earliest &&
+      h(
+        "p",
+        { class: "warning" },
+        t("The list goes back to {0}. For older requests, choose an earlier end.", date(earliest)),
+      ),
     listing(state, what, requestColumns(date)),
   ];
 }

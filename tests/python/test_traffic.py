@@ -53,7 +53,9 @@ class OneController(Traffic):
 
         until(lambda: self.izar("history --project refused")["total"]["refusals"] == codes)
         report = self.izar("history --project refused")
-        self.assertEqual([(row["name"], row["requests"]) for row in report["models"]["rows"]], [("echo", 122), (None, 1)])
+        self.assertEqual(
+            [(row["name"], row["requests"]) for row in report["models"]["rows"]], [("echo", 122), (None, 1)]
+        )
         counted = self.izar("audit search --event refusals_counted")
         self.assertNotRegex(f"{report} {counted}", f"planted|nightingale|hello|{key['id']}")
         self.assertRegex(self.text("history"), r"\nrefused +123 +122 +0 ")
@@ -70,7 +72,9 @@ class OneController(Traffic):
         changes = self.get("v1/changes", system).json()["changes"]
         said = [(one["name"], *difference.values()) for one in changes for difference in one["differences"]]
         self.assertEqual(said[0], ("canary", "targets.tuned", "5", "50"))
-        self.assertEqual(said[2:4], [("tuned", "max_answer_tokens", None, "9"), ("tuned", "engine.max_batch", "16", "1")])
+        self.assertEqual(
+            said[2:4], [("tuned", "max_answer_tokens", None, "9"), ("tuned", "engine.max_batch", "16", "1")]
+        )
         self.assertEqual(self.get("v1/history", system).json()["changes"], changes)
         self.assertRegex(self.text("history --model tuned"), "deployment tuned .* engine.max_batch 16 -> 1")
         self.assertEqual(self.get("v1/acts", system).status_code, 403)
