@@ -146,6 +146,7 @@ pub(super) async fn find(
             .map(|text| parse("status", &text))
             .transpose()?,
         request: asked.request.as_deref().map(explain::parse).transpose()?,
+        arrived_ms: None,
         user: None,
         route: asked.route,
         provider: asked.provider,
