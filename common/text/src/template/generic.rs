@@ -193,7 +193,7 @@ Once you have a tool's result, answer the user from it. If you need no tool, ans
                 <｜tool▁sep｜>{{ c['function']['arguments'] }}<｜tool▁call▁end｜>{% endfor %}",
         );
         let prompt = prompt(&source, &chat(None)).unwrap();
-        let example = "like this:\n<｜tool▁call▁begin｜>tool_name<｜tool▁sep｜>{\"parameter\": \"value\"}<｜tool▁call▁end｜><user>";
+        let example = "like this:\n<｜tool▁call▁begin｜>tool_name<｜tool▁sep｜>{\"parameter\": \"value\"}<｜tool▁call▁end｜>\nOnce";
         assert!(prompt.contains(example), "{prompt}");
         let call = "I look.<｜tool▁call▁begin｜>weather<｜tool▁sep｜>{\"city\":\"Batumi\"}<｜tool▁call▁end｜>";
         assert!(prompt.contains(call), "{prompt}");
