@@ -11,7 +11,7 @@ use crate::models::trial::{Answer, Model, Unavailable};
 
 /// Each with whether to switch thinking on.
 const QUESTIONS: [(&str, bool); 3] = [
-    ("What is the capital of France?", false),
+    ("What is the capital of France? Reply with one word.", false),
     ("Say hello in one short sentence.", false),
     ("What is 2 + 3?", true),
 ];

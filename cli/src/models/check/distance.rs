@@ -92,8 +92,8 @@ impl Rounding {
     pub fn limit(self) -> f64 {
         match self {
             Self::Negligible => 0.0002,
-            Self::EightBits => 0.02,
-            Self::FourBits => 0.4,
+            Self::EightBits => 0.01,
+            Self::FourBits => 0.25,
         }
     }
 }

@@ -12,7 +12,7 @@ use super::report::{Finding, Verdict};
 use super::scores::{CHINESE, ENGLISH, Text};
 use super::subject::Subject;
 
-/// Bits per byte. A model with 135 million parameters needs about 1 for the English text, also in 4 bits.
+/// Bits per byte. A model with 135 million parameters needs about 0.9 for the English text, also in 4 bits.
 const SOUND: f64 = 1.4;
 const BROKEN: f64 = 2.0;
 
