@@ -57,6 +57,8 @@ mod xls;
 mod xlsx;
 mod xml;
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 
 use crate::image;
@@ -108,6 +110,9 @@ pub struct Paragraph {
     /// empty. Passages of earlier editions have `None`, and their file's name does not count either.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
+    /// Only for a passage: the bytes of its text that its vector leaves out, in order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unembedded: Vec<Range<usize>>,
 }
 
 /// Why a document cannot be read.

@@ -17,12 +17,17 @@ const LEADING_FIELDS: usize = 4;
 /// A longer text before a colon is no name.
 const NAME_BYTES: usize = 200;
 
-/// How the names of fields end that say who or what a record is about.
+/// How the names of fields end that say what a record is about.
 #[rustfmt::skip]
-const SUBJECTS: &[&str] = &[
-    "name", "title", "question", "subject", "drug", "product", "item", "patient", "customer", "client",
-    "borrower", "holder", "employee", "branch", "company", "名", "名称", "标题", "问题", "主题", "药品",
-    "产品", "项目", "患者", "病人", "客户", "借款人", "申请人", "网点", "支行", "分行", "机构",
+const TOPICS: &[&str] = &[
+    "title", "question", "subject", "drug", "product", "item", "标题", "问题", "主题", "药品", "产品", "项目",
+];
+
+/// The same for those that say whose it is.
+#[rustfmt::skip]
+const PARTIES: &[&str] = &[
+    "name", "patient", "customer", "client", "borrower", "holder", "employee", "branch", "company", "名",
+    "名称", "患者", "病人", "客户", "借款人", "申请人", "网点", "支行", "分行", "机构",
 ];
 
 /// The same for those that hold its number.
@@ -130,7 +135,16 @@ pub(crate) fn beginning<'a>(
 
 /// Whether a field of this name says who or what its record is about.
 pub(crate) fn names_subject(name: &str) -> bool {
-    SUBJECTS.iter().any(|ending| ends_with(name, ending))
+    TOPICS
+        .iter()
+        .chain(PARTIES)
+        .any(|ending| ends_with(name, ending))
+}
+
+/// Whether it says who, as `Patient name` does and `Drug name` does not.
+pub(crate) fn names_party(name: &str) -> bool {
+    let name = name.to_lowercase();
+    names_subject(&name) && !TOPICS.iter().any(|topic| name.contains(topic))
 }
 
 pub(crate) fn names_number(name: &str) -> bool {

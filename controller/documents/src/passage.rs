@@ -58,12 +58,25 @@ struct Window<'a> {
 }
 
 impl Passage {
-    /// The text together with its heading, which is what gets embedded.
+    /// The text together with its heading.
     pub fn titled(&self) -> String {
         match &*self.heading {
             "" => self.text.clone(),
             heading => format!("{heading}\n{}", self.text),
         }
+    }
+
+    /// What its vector is made of.
+    pub fn embedded(&self) -> String {
+        let mut titled = self.titled();
+        let start = titled.len() - self.text.len();
+        for span in self.unembedded.iter().rev() {
+            let span = start + span.start..start + span.end;
+            if titled.get(span.clone()).is_some() {
+                titled.replace_range(span, "");
+            }
+        }
+        titled
     }
 
     /// What the search by words finds it by. `name` has the [`name_words`] of its file.
@@ -103,6 +116,7 @@ pub fn split<E>(
         (&a.heading, a.page, &a.read_by) == (&b.heading, b.page, &b.read_by)
     };
     let subject = subject::find(paragraphs);
+    let bytes: usize = paragraphs.iter().map(|one| one.text.len()).sum();
     for section in paragraphs.chunk_by(same_section) {
         let first = &section[0];
         let kept = first.heading.char_indices().nth_back(HEADING_CHARS - 1);
@@ -126,7 +140,12 @@ pub fn split<E>(
             let text = [lead, own.trim()].concat();
             let mut lacking: Vec<_> = title.iter().chain(&subject).copied().collect();
             lacking.retain(|line| !heading.contains(line) && !text.contains(line));
+            let is_only_passage = text.len() >= bytes;
             take(Passage {
+                unembedded: match is_only_passage {
+                    true => Vec::new(),
+                    false => subject::identifiers(&subject, &text),
+                },
                 heading: heading.to_owned(),
                 page: first.page,
                 read_by: first.read_by.clone(),

@@ -152,9 +152,8 @@ impl Outline {
             heading,
             page: self.page,
             text,
-            read_by: None,
             record,
-            subject: None,
+            ..Paragraph::default()
         });
         Ok(())
     }

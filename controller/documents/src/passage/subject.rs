@@ -4,8 +4,10 @@
 //! The first entry of a collection looks the same, but must not be attached to the other entries. So a line
 //! does not count if others like it follow. Lines are never cut, so that a word list finds its terms in them.
 
+use std::ops::Range;
+
 use crate::document::{Paragraph, has_number};
-use crate::fields::{names_number, names_subject};
+use crate::fields::{names_number, names_party, names_subject};
 
 /// The most characters of all lines. A model reads them with each passage.
 const SUBJECT_CHARS: usize = 200;
@@ -20,7 +22,7 @@ const HEADER_LINES: usize = 3;
 /// More lines without a label or a number are a list.
 const TITLE_LINES: usize = 3;
 
-/// The longest label, and the longest unit after a number.
+/// The longest label, name of a person, or unit after a number.
 const LABEL_BYTES: usize = 40;
 
 /// The fewest digits of a number that identifies something.
@@ -105,6 +107,30 @@ pub(super) fn find(paragraphs: &[Paragraph]) -> Vec<&str> {
         found.push((Kind::Title, 0, first_heading));
     }
     within_limit(found)
+}
+
+/// Where a text has the names of people and the numbers that the `subject` states.
+///
+/// They are not embedded. Otherwise, a question about Ann Lee would be nearer to the opening of every other
+/// Ann's letter than to the rest of her own.
+pub(super) fn identifiers(subject: &[&str], text: &str) -> Vec<Range<usize>> {
+    let lines = text.lines().filter(|line| subject.contains(&line.trim()));
+    let fields = lines.flat_map(|line| {
+        let is_chinese = line.contains('：');
+        line.split(move |c: char| ";；,，|\t".contains(c) || (is_chinese && c.is_whitespace()))
+    });
+    let identifies = |(name, value): &(&str, &str)| {
+        (names_party(name) || names_number(name)) && value.len() <= LABEL_BYTES
+    };
+    let span = |(_, value): (&str, &str)| {
+        let start = value.as_ptr().addr() - text.as_ptr().addr();
+        start..start + value.len()
+    };
+    fields
+        .filter_map(label)
+        .filter(identifies)
+        .map(span)
+        .collect()
 }
 
 /// Keeps the best lines that fit. Each comes with its place.

@@ -238,7 +238,7 @@ impl Base {
         let (count, prefix) = (stored.passages().len(), &self.label.passage_prefix);
         let some = stored.passages().iter().take(SAMPLE_PASSAGES);
         let texts = some
-            .map(|one| format!("{prefix}{}", one.titled()))
+            .map(|one| format!("{prefix}{}", one.embedded()))
             .collect();
         let name = served.deployment.as_str();
         let new = knowledge.inference.embed(caller, ctx, name, texts).await?;

@@ -194,7 +194,10 @@ fn split(
         size,
         &|text| count(served, text),
         |mut passage| {
-            passage.subject = passage.subject.filter(|_| has_subjects);
+            if !has_subjects {
+                passage.subject = None;
+                passage.unembedded.clear();
+            }
             if passages.len() == PASSAGE_LIMIT {
                 let message = format!("the file has more than {PASSAGE_LIMIT} passages; split it");
                 return Err(Error::invalid("file", message));
@@ -221,7 +224,7 @@ async fn embed(
 ) -> Result<Embedded, Error> {
     let (store, ctx) = (&base.label, &RequestContext::internal(ROUTE));
     let turn = |some: Vec<Passage>| async move {
-        let text = |passage: &Passage| format!("{}{}", store.passage_prefix, passage.titled());
+        let text = |passage: &Passage| format!("{}{}", store.passage_prefix, passage.embedded());
         let attempt = || async {
             let caller = mandate.caller(&knowledge.keys)?;
             Box::pin(base.embedder(knowledge, &caller, ctx)).await?;

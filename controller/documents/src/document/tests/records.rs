@@ -234,3 +234,12 @@ fn repeated_names_get_a_warning_in_every_format() {
         );
     }
 }
+
+#[test]
+fn who_a_letter_is_about_is_embedded_only_if_it_has_one_passage() {
+    let opening = "# Letter\nPatient: Ann Lee; Drug name: Zinc\n住院号：4701 诊断：肺炎";
+    let first = |file: &str| passages(Format::Markdown, file.as_bytes(), 400)[0].embedded();
+    assert_eq!(first(opening), opening[2..]);
+    let expected = "Letter\nPatient: ; Drug name: Zinc\n住院号： 诊断：肺炎";
+    assert_eq!(first(&format!("{opening}\n## Course\nGood.")), expected);
+}
