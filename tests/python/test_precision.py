@@ -90,7 +90,12 @@ class Rescaled(Deployments):
         for family, powers, options, matrix in (
             ("llama", {"up_proj": 20, "down_proj": -20}, "", "down_proj"),
             ("qwen2", {"input_layernorm": self.OUTLIER, "[qkv]_proj.weight": -self.OUTLIER}, "", "q_proj"),
-            ("llama", {"post_attention": -self.OUTLIER, "gate_proj|up_proj": self.OUTLIER}, "--quant int4", "gate_proj"),
+            (
+                "llama",
+                {"post_attention": -self.OUTLIER, "gate_proj|up_proj": self.OUTLIER},
+                "--quant int4",
+                "gate_proj",
+            ),
             ("deepseek-v3", {f"experts.{last}.down": -20}, "--split 2", f"experts.{last}.down_proj"),
         ):
             with self.subTest(matrix):
@@ -114,7 +119,10 @@ class Trained(Deployments):
     def test_smollm2_and_a_deepseek_made_of_it_keep_their_quality_at_the_defaults(self):
         deepseek = self.add(as_deepseek(Checkpoint.read(published())))
         perplexities = []
-        for model, bounds in ((self.MODEL, {"--quant int4": 0.6}), (deepseek, {"--quant int4-experts": 0.35, "--split 2": 0.08})):
+        for model, bounds in (
+            (self.MODEL, {"--quant int4": 0.6}),
+            (deepseek, {"--quant int4-experts": 0.35, "--split 2": 0.08}),
+        ):
             self.deploy(model, "--quant f32 --cache-type f32")
             exact = self.scores(TEXT)
             perplexities.append(np.exp(-exact.mean()))

@@ -140,7 +140,9 @@ def make_experts(model: Checkpoint) -> None:
     result, and any other choice does not.
     """
     config, tensors, random = model.config, model.tensors, np.random.default_rng(0)
-    shared, routed = np.split(np.arange(config["intermediate_size"]), [config["intermediate_size"] // (1 + GROUP_EXPERTS)])
+    shared, routed = np.split(
+        np.arange(config["intermediate_size"]), [config["intermediate_size"] // (1 + GROUP_EXPERTS)]
+    )
     for layer in range(DENSE_LAYERS, config["num_hidden_layers"]):
         block = f"model.layers.{layer}.mlp"
         dealt = np.concatenate([random.permutation(routed) for _ in range(GROUPS)]).reshape(-1, len(shared))
