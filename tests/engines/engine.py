@@ -165,7 +165,7 @@ class Engine(ABC):
         for answer in self.running:
             if faults.crashes(answer.prompt, len(answer.tokens)):
                 log("crash")
-                print(f"Dumping input data:\nprompt_token_ids={answer.prompt}", flush=True)
+                print(f"Dumping input data:\nprompt={answer.prompt}", flush=True)
                 os._exit(1)
             self.advance(answer, steps if answer.tokens else 1)
         self.running = [answer for answer in self.running if not answer.finish]

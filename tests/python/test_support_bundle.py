@@ -47,6 +47,7 @@ class Bundle(Mocked):
         self.izar("models deploy novel --engine sglang --name broken")
         self.deploy("novel --engine vllm")
         self.izar("routes set front m")
+        self.addCleanup(self.izar, "routes remove front")
         (self.agents["g1"].folder / "fault").touch()
         for poison in (ERROR, CRASH):
             with self.assertRaises(openai.APIStatusError):
