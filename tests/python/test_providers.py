@@ -136,7 +136,8 @@ class Providers(Configured):
         call = {"id": "a", "type": "function", "function": {"name": "weather", "arguments": "{}"}}
         text, calling = {"role": "assistant", "content": "Wait."}, {"role": "assistant", "tool_calls": [call]}
         result = {"role": "tool", "tool_call_id": "a", "content": "21"}
-        strict = {"type": "function", "function": {"name": "f", "strict": True, "parameters": CITY}}
+        closed = NEEDS_CITY | {"additionalProperties": False}
+        strict = {"type": "function", "function": {"name": "f", "strict": True, "parameters": closed}}
         for fields, named in [
             ({"tools": [TOOL], "tool_choice": "required"}, "thinking=disabled"),
             ({"temperature": 0}, "thinking=disabled"),
@@ -144,6 +145,7 @@ class Providers(Configured):
             ({"response_format": {"type": "json_object"}}, "response_format=prompted"),
             ({"response_format": {"type": "json_object"}, "text": "As JSON, please."}, None),
             (form(CITY, False), "response_format=prompted"),
+            ({"tools": [strict], **form(CITY)}, "tools.strict=checked, response_format=prompted"),
             ({"tools": [strict, TOOL]}, "tools.strict=checked"),
             ({"tools": [{"type": "function", "function": {"name": "f", "parameters": {}}}], "seed": -2}, None),
             ({"tools": [TOOL], "messages": [*said("hi"), text, calling, result]}, None),

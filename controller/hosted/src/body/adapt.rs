@@ -62,15 +62,13 @@ pub fn instruct(body: &mut Value, instruction: &str) {
 /// Leaves `strict` out where it would be refused. Izar checks those calls itself.
 pub fn tools(tools: &mut [Value], rules: &Rules, changes: &mut Changes) {
     let is_strict = |tool: &Value| tool["function"]["strict"].as_bool() == Some(true);
-    let fits = |tool: &Value| is_strict(tool) && is_closed(&tool["function"]["parameters"]);
-    // DeepSeek takes no strict tool beside another kind.
-    let all_fit = tools.iter().all(fits);
     let mut is_changed = false;
     for tool in tools {
         let stays = match rules.schemas {
             Schemas::Any => true,
-            Schemas::StrictIfClosed => fits(tool),
-            Schemas::InPrompt => all_fit,
+            Schemas::StrictIfClosed => is_closed(&tool["function"]["parameters"]),
+            // DeepSeek refuses it with many keywords, beside other tools, and with a `response_format`.
+            Schemas::InPrompt => false,
         };
         if is_strict(tool) && !stays {
             tool["function"]["strict"] = false.into();
