@@ -74,4 +74,5 @@ class Threads(Cluster):
 
 def helpers(worker):
     """The threads of a worker's pool, without the one that starts each operation."""
-    return [name for name in Path(f"/proc/{worker['pid']}/task").glob("*/comm") if name.read_text().startswith("kernel-")]
+    names = Path(f"/proc/{worker['pid']}/task").glob("*/comm")
+    return [name for name in names if name.read_text().startswith("kernel-")]
