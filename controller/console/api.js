@@ -26,6 +26,7 @@ export class Refusal extends Error {
     const { message, original } = reworded({ status, code: error.code, message: error.message ?? error });
     super(message);
     this.original = original;
+    this.english = error.message ?? error;
     this.status = status;
     this.retryAfter = retryAfter;
   }

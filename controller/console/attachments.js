@@ -50,7 +50,9 @@ export function attachments() {
     filePicker(t("Add images"), (files) => add(files, readImage), { multiple: true, accept: TYPES }),
     filePicker(t("Add documents"), (files) => add(files, readDocument), { multiple: true }),
   ];
-  return { element, paste, take, pickers };
+  /** @param {Attachment[]} taken */
+  const putBack = (taken) => set([...taken, ...attached]);
+  return { element, paste, take, putBack, pickers };
 }
 
 /**

@@ -7,12 +7,15 @@ import { attachments, preview } from "./attachments.js";
 import { button, form, h } from "./dom.js";
 import { amount, choice, converted, filled, grid, lines, more, text } from "./forms.js";
 import { copySources } from "./formula.js";
+import { reworded } from "./messages.js";
 import { failure, panel } from "./parts.js";
 import { may, servedModels, withKey } from "./project-key.js";
 import { t } from "./text.js";
 
 /** The default length of answers under a token quota. Without one, a request would reserve the whole context. */
 const QUOTA_TOKENS = 512;
+/** With these statuses, the same attachments would be refused again. */
+const UNACCEPTABLE = [400, 413];
 
 /**
  * A chat outlasts visits to other pages, but not its key or its session.
@@ -103,8 +106,11 @@ function playground(key, mayExplain) {
         sides[side].push(question, { role: "assistant", content: answer.text });
       } catch (error) {
         if (running[side].signal.reason?.name !== "AbortError")
-          answer.element.append(failure(explanation(error, parts)));
-        if (sides === histories) prompt.input.value ||= words;
+          answer.element.append(failure(explanation(error, attached)));
+        if (sides === histories && !prompt.input.value) {
+          prompt.input.value = words;
+          if (!(error instanceof Refusal && UNACCEPTABLE.includes(error.status))) files.putBack(attached);
+        }
         follow();
       }
     }
@@ -139,13 +145,18 @@ function playground(key, mayExplain) {
   return { key: key.id, element, offer };
 }
 
-/** @param {unknown} error @param {Fields[]} parts */
-function explanation(error, parts) {
+/** @param {unknown} error @param {{name: string}[]} attached */
+function explanation(error, attached) {
   if (!(error instanceof Refusal)) return t("The connection was lost. Send the message again.");
-  const message = parts.length > 0
-    ? t("The server refused this message with its attachments: {0}", error.message)
-    : t("The server refused this message: {0}", error.message);
-  return { message, original: error.original };
+  if (attached.length === 0)
+    return { message: t("The server refused this message: {0}", error.message), original: error.original };
+
+  // The server names a part by its place. The first part is the text.
+  const [, place, reason] = /^`messages\[\d+\]\.content\[(\d+)\][\w.]*`: (.*)/s.exec(error.english) ?? [];
+  const file = attached[Number(place) - 1];
+  const { message, original } = file ? reworded({ message: reason, status: error.status }) : error;
+  const cause = file ? `${file.name}: ${message}` : message;
+  return { message: t("The server refused this message with its attachments: {0}", cause), original };
 }
 
 /** @param {OwnKey} key */

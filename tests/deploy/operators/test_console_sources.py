@@ -40,15 +40,16 @@ class Sources(Single):
             answer = user.say("Velotrin?")
             answer.locator("summary .warning").click()
             source = answer.locator(".passage", has=user.page.locator(".warning"))
-            expect(source).to_contain_text(re.compile(rf"formulary.pdf.*20\d\d.*{re.escape(warning)}.*Velotrin", re.DOTALL))
+            expect(source).to_contain_text(
+                re.compile(rf"formulary.pdf.*20\d\d.*{re.escape(warning)}.*Velotrin", re.DOTALL)
+            )
             self.assertCountEqual(source.locator(".tag").all_inner_texts(), ["state=draft", f"note={MARKUP}"])
             self.assertEqual(user.flaws(f"sources-{locale}"), [])
 
-            with user.page.context.expect_page() as opened:
-                user.press("Open original", source)
-            expect(viewer(opened.value).locator("#pageSelector")).to_have_value("2")
-            self.photograph(opened.value, f"original-{locale}")
-            opened.value.close()
+            tab = open_pdf(user, source, is_slow=locale == "zh-CN")
+            expect(viewer(tab).locator("#pageSelector")).to_have_value("2")
+            self.photograph(tab, f"original-{locale}")
+            tab.close()
 
             user.visit("documents")
             user.follow("ward")
@@ -73,7 +74,7 @@ class Sources(Single):
         expect(reader.front.locator(".passage button")).to_have_count(0)
         expect(reader.front).to_contain_text("needs the operation “documents”")
         editor.visit("audit")
-        expect(editor.front).to_contain_text(re.compile("重新启用了文档 .*停用了文档 "))
+        expect(editor.front).to_contain_text(re.compile("重新启用了文档 .*停用了文档 ", re.DOTALL))
 
     def test_an_uploaded_page_or_drawing_never_runs(self):
         page = f"<html><p>Lunch is at noon.</p>{SCRIPT}".encode()
@@ -97,9 +98,8 @@ class Sources(Single):
                 user.press("Open original", user.row(name))
             self.assertEqual((download.value.suggested_filename, download.value.path().read_bytes()), (name, content))
         self.assertEqual(user.page.context.pages, [user.page])
-        with user.page.context.expect_page() as opened:
-            user.press("Open original", user.row("marked.html"))
-        expect(viewer(opened.value).get_by_text("Failed to load")).to_be_visible()
+        tab = open_pdf(user, user.row("marked.html"), is_slow=False)
+        expect(viewer(tab).get_by_text("Failed to load")).to_be_visible()
         self.assertIsNone(user.page.evaluate("() => localStorage.ran"))
 
     def test_a_document_is_attached_without_the_right_to_store_files(self):
@@ -113,6 +113,8 @@ class Sources(Single):
             expect(user.say("Which dose?").get_by_role("alert")).to_contain_text("cut.pdf")
             user.choose("Add documents", self.folder / "药品目录.pdf")
             expect(user.front.locator(".attachments button")).to_contain_text("药品目录.pdf")
+            user.page.route("**/completions", lambda one: one.abort(), times=1)
+            expect(user.say("Which dose?").get_by_role("alert")).to_be_visible()
             expect(user.say("Which dose?").locator(".warning")).to_contain_text(warning)
             self.assertEqual(user.flaws(f"attached-{locale}"), [])
 
@@ -130,7 +132,9 @@ class Sources(Single):
             self.assertEqual(left["y"], right["y"])
             self.assertLess(left["x"] + left["width"], right["x"])
 
-            user.page.route("**/completions", lambda one: one.abort() if '"trial"' in one.request.post_data else one.fallback())
+            user.page.route(
+                "**/completions", lambda one: one.abort() if '"trial"' in one.request.post_data else one.fallback()
+            )
             expect(both(user, "Two?").get_by_role("alert")).to_have_count(1)
             user.page.unroute("**/completions")
             both(user, "Three?")
@@ -144,6 +148,18 @@ def both(user, message):
     count = user.page.locator(".sides").count()
     user.say(message, answers=2)
     return user.page.locator(".sides").nth(count).locator(".answer")
+
+
+def open_pdf(user, within, is_slow):
+    """Returns the new tab. Whether the click has expired after the download must not depend on the machine."""
+    pin = "(isActive) => void Object.defineProperty(navigator, 'userActivation', {value: {isActive}})"
+    user.page.evaluate(pin, not is_slow)
+    with user.page.context.expect_page() as opened:
+        user.press("Open original", within)
+        if is_slow:
+            user.follow("Open original")
+            user.press("Close")
+    return opened.value
 
 
 def viewer(tab):
