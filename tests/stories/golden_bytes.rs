@@ -185,7 +185,6 @@ fn no_message_is_without_golden_bytes() {
         "Envelope",
         // On disk, but made again if it cannot be read.
         "Index",
-        "Hour",
         "Saved",
     ];
     let mut unknown = Vec::new();

@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::distribution::bucket;
 use crate::fields::{Closed, Opened};
-use crate::hour::{Draft, HOUR_MS, Measure, Packed};
+use crate::hour::{Draft, HOUR_MS, Measure};
+use crate::packed::Packed;
 use crate::{WEEK_MS, changes};
 
 /// The hours that are kept: a week, and some for records from a wrong clock.
@@ -81,7 +82,7 @@ impl Book {
             if let Some(earlier) = self.hours.remove(&number) {
                 draft.include(&earlier.unpack());
             }
-            self.hours.insert(number, draft.pack());
+            self.hours.insert(number, Packed::of(&draft.finish()));
         }
         // An hour goes only to make room for another, so a clock that jumps cannot empty the history.
         let mut numbers: Vec<u64> = self.hours.keys().copied().collect();

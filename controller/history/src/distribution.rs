@@ -25,6 +25,12 @@ impl Distribution {
         recorded.expect("the histogram grows as needed");
     }
 
+    pub fn include(&mut self, other: &Self) {
+        for (value, count) in other.buckets() {
+            self.add(value.into(), count);
+        }
+    }
+
     /// The smallest value that this share of all values does not exceed; `None` without any.
     pub fn quantile(&self, share: f64) -> Option<u64> {
         (!self.0.is_empty()).then(|| bucket(self.0.value_at_quantile(share)).into())

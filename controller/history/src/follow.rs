@@ -17,7 +17,8 @@ use izar_state::audit::{self, Frame};
 use serde::{Deserialize, Serialize};
 
 use crate::book::{Book, Notes};
-use crate::hour::{HOUR_MS, Packed};
+use crate::hour::HOUR_MS;
+use crate::packed::Packed;
 use crate::{Query, WEEK_MS};
 
 /// How much of a segment is read at a time.
@@ -89,7 +90,7 @@ impl History {
         history.progress = saved.progress;
         history.book.notes = saved.notes;
         for number in saved.hours {
-            let hour = Packed::check(read_frame(&mut file)?)?;
+            let hour = Packed::check(read_frame(&mut file)?).context("it is damaged")?;
             history.book.hours.insert(number, hour);
         }
         Ok(history)

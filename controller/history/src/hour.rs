@@ -6,8 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use izar_admin_types::history::OTHERS;
-use izar_common::wire::{self, Wire};
-use serde::{Deserialize, Serialize};
 
 pub const HOUR_MS: u64 = 3_600_000;
 /// The resolution of the history.
@@ -19,7 +17,7 @@ const COUNTER_LIMIT: usize = 150_000;
 pub type Name = u32;
 
 /// What a counter counts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Measure {
     Requests,
     Failed,
@@ -34,19 +32,14 @@ pub enum Measure {
 }
 
 /// An hour as it is read.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, PartialEq)]
 pub struct Hour {
     pub names: Vec<String>,
     pub series: Vec<Series>,
 }
-impl Wire for Hour {
-    const TYPE: u16 = 77;
-    /// Even if each counter has names of its own.
-    const LIMIT: usize = 48 << 20;
-}
 
 /// The requests of one project for one model.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, PartialEq)]
 pub struct Series {
     pub model: Name,
     pub project: Name,
@@ -54,34 +47,12 @@ pub struct Series {
     pub counters: Vec<(u8, Measure, u64)>,
 }
 
-/// An hour as it is kept: a valid frame.
-pub struct Packed(Box<[u8]>);
-
 /// An hour while it is counted.
 #[derive(Default)]
 pub struct Draft {
     names: HashMap<String, Name>,
     /// By model, project, slot and measure.
     counters: BTreeMap<(Name, Name, u8, Measure), u64>,
-}
-
-impl Packed {
-    pub fn check(frame: Vec<u8>) -> Result<Self, wire::Error> {
-        wire::decode::<Hour>(&frame)?;
-        Ok(Self(frame.into()))
-    }
-
-    pub fn of(hour: &Hour) -> Self {
-        Self(wire::to_bytes(hour)[..].into())
-    }
-
-    pub fn frame(&self) -> &[u8] {
-        &self.0
-    }
-
-    pub fn unpack(&self) -> Hour {
-        wire::decode(&self.0).expect("the frame is valid").0
-    }
 }
 
 impl Hour {
@@ -179,10 +150,11 @@ impl Draft {
         }
     }
 
-    pub fn pack(self) -> Packed {
+    /// Folds it if it has too many counters.
+    pub fn finish(self) -> Hour {
         let mut hour = self.into_hour();
         while hour.counters() > COUNTER_LIMIT && hour.fold() {}
-        Packed::of(&hour)
+        hour
     }
 
     fn into_hour(self) -> Hour {

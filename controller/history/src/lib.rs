@@ -13,6 +13,7 @@ pub mod distribution;
 pub mod fields;
 mod follow;
 mod hour;
+mod packed;
 mod report;
 #[cfg(test)]
 mod tests;

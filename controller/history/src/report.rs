@@ -44,7 +44,9 @@ struct Tally {
 
 /// The tallies of the busiest models or projects.
 struct Busiest {
-    tallies: HashMap<String, Tally>,
+    /// By name.
+    places: HashMap<String, usize>,
+    tallies: Vec<(String, Tally)>,
     total: usize,
 }
 
@@ -77,20 +79,22 @@ impl Book {
 
         let (mut models, mut projects) = self.busiest(&query);
         let mut steps: Vec<Tally> = numbers.clone().map(|_| Tally::default()).collect();
-        let mut total = Tally::default();
         let mut is_folded = false;
         for (begin_ms, hour) in self.selected(&query) {
+            let slots = (begin_ms..begin_ms + HOUR_MS).step_by(SLOT_MS as usize);
+            let step_of_slot: Vec<u64> = slots.map(|ms| ms / step_ms).collect();
             is_folded |= hour.names.iter().any(|name| name == OTHERS);
             for series in &hour.series {
                 for &(slot, measure, count) in &series.counters {
-                    let step = (begin_ms + u64::from(slot) * SLOT_MS) / step_ms - first_step;
+                    let step = step_of_slot[usize::from(slot)] - first_step;
                     steps[step as usize].add(&hour, measure, count);
-                    total.add(&hour, measure, count);
                 }
-                models.add(&hour, series.model, series);
-                projects.add(&hour, series.project, series);
             }
+            models.add(&hour, |series| series.model);
+            projects.add(&hour, |series| series.project);
         }
+        let mut total = Tally::default();
+        steps.iter().for_each(|step| total.include(step));
 
         let end_ms = query.until_ms.min(now_ms + 1);
         let step = |(number, tally): (u64, Tally)| {
@@ -131,19 +135,12 @@ impl Book {
     }
 
     fn busiest(&self, query: &Query) -> (Busiest, Busiest) {
-        let mut sums: [HashMap<String, u64>; 2] = Default::default();
+        let (mut models, mut projects) = (HashMap::new(), HashMap::new());
         for (_, hour) in self.selected(query) {
-            for series in &hour.series {
-                let requests = series.requests();
-                for (sums, name) in sums.iter_mut().zip([series.model, series.project]) {
-                    match sums.get_mut(hour.name(name)) {
-                        Some(sum) => *sum += requests,
-                        None => _ = sums.insert(hour.name(name).to_owned(), requests),
-                    }
-                }
-            }
+            count_requests(&mut models, &hour, |series| series.model);
+            count_requests(&mut projects, &hour, |series| series.project);
         }
-        sums.map(Busiest::among).into()
+        (Busiest::among(models), Busiest::among(projects))
     }
 
     /// The hours of a query, each with its beginning, and with only the counters that match.
@@ -174,14 +171,26 @@ impl Busiest {
         ranked.sort();
         let total = ranked.len();
         let first = ranked.into_iter().take(ROW_LIMIT);
-        let tallies = first.map(|(_, name)| (name, Tally::default())).collect();
-        Self { tallies, total }
+        let tallies: Vec<_> = first.map(|(_, name)| (name, Tally::default())).collect();
+        let places = tallies
+            .iter()
+            .map(|(name, _)| name.clone())
+            .zip(0usize..)
+            .collect();
+        Self {
+            places,
+            tallies,
+            total,
+        }
     }
 
-    fn add(&mut self, hour: &Hour, name: Name, series: &Series) {
-        if let Some(tally) = self.tallies.get_mut(hour.name(name)) {
-            for &(_, measure, count) in &series.counters {
-                tally.add(hour, measure, count);
+    fn add(&mut self, hour: &Hour, name_of: fn(&Series) -> Name) {
+        let places: Vec<_> = hour.names.iter().map(|it| self.places.get(it)).collect();
+        for series in &hour.series {
+            if let Some(&place) = places[name_of(series) as usize] {
+                for &(_, measure, count) in &series.counters {
+                    self.tallies[place].1.add(hour, measure, count);
+                }
             }
         }
     }
@@ -191,10 +200,8 @@ impl Busiest {
             name: Some(name).filter(|name| !name.is_empty()),
             figures: tally.figures(length_ms),
         };
-        let mut rows: Vec<Share> = self.tallies.into_iter().map(row).collect();
-        rows.sort_by_key(|row| (Reverse(row.figures.requests), row.name.clone()));
         Table {
-            rows,
+            rows: self.tallies.into_iter().map(row).collect(),
             total: self.total,
         }
     }
@@ -215,6 +222,18 @@ impl Tally {
         }
     }
 
+    fn include(&mut self, other: &Self) {
+        self.requests += other.requests;
+        self.failed += other.failed;
+        self.tokens += other.tokens;
+        for (code, count) in &other.refusals {
+            *self.refusals.entry(code.clone()).or_default() += count;
+        }
+        self.wait_ms.include(&other.wait_ms);
+        self.first_token_ms.include(&other.first_token_ms);
+        self.tokens_in_100_s.include(&other.tokens_in_100_s);
+    }
+
     fn figures(self, length_ms: u64) -> Figures {
         let per_second = |in_100_s: u64| in_100_s as f64 / 100.0;
         Figures {
@@ -229,6 +248,19 @@ impl Tally {
             tokens: self.tokens,
             tokens_per_s: per_second(self.tokens.saturating_mul(100_000) / length_ms.max(1)),
             answer_tokens_per_s_p50: self.tokens_in_100_s.quantile(0.5).map(per_second),
+        }
+    }
+}
+
+/// Looks each name up once, however many series have it.
+fn count_requests(sums: &mut HashMap<String, u64>, hour: &Hour, name_of: fn(&Series) -> Name) {
+    let mut requests: Vec<Option<u64>> = vec![None; hour.names.len()];
+    for series in &hour.series {
+        *requests[name_of(series) as usize].get_or_insert(0) += series.requests();
+    }
+    for (name, count) in hour.names.iter().zip(requests) {
+        if let Some(count) = count {
+            *sums.entry(name.clone()).or_default() += count;
         }
     }
 }
