@@ -388,7 +388,7 @@ fn row(entry: &Entry) -> Vec<String> {
         show::time(entry.at_ms),
         entry.event.clone(),
         show::or_dash(entry.request),
-        show::or_dash(entry.project.as_ref()),
+        show::or_dash(entry.any_project()),
         show::or_dash(entry.key.as_ref()),
         show::or_dash(entry.status),
         match entry.address {
@@ -400,6 +400,7 @@ fn row(entry: &Entry) -> Vec<String> {
 
 fn csv_row(entry: Entry) -> Vec<String> {
     let time = show::time(entry.at_ms).replace(' ', "T");
+    let project = entry.any_project();
     let description = entry.description();
     vec![
         format!("{time}.{:03}Z", entry.at_ms % 1000),
@@ -407,7 +408,7 @@ fn csv_row(entry: Entry) -> Vec<String> {
         entry.seq.to_string(),
         entry.event,
         entry.request.map(|id| id.to_string()).unwrap_or_default(),
-        entry.project.unwrap_or_default(),
+        project.unwrap_or_default(),
         entry.key.unwrap_or_default(),
         entry.address.map(|ip| ip.to_string()).unwrap_or_default(),
         entry.status.map(|n| n.to_string()).unwrap_or_default(),

@@ -155,7 +155,8 @@ async function saveMatches(query) {
 /** @param {AuditRecord} record */
 function csvRow(record) {
   const changed = differences(record.differences).join(", ");
-  const described = { ...record, summary: changed ? `${record.summary}: ${changed}` : record.summary };
+  const project = record.project ?? record.changed_project ?? null;
+  const described = { ...record, project, summary: changed ? `${record.summary}: ${changed}` : record.summary };
   return [localTime(record.at_ms), ...COLUMNS.map((name) => described[name])];
 }
 
@@ -216,7 +217,7 @@ function recordTable(records) {
       [
         t("Project and key"),
         (row) => [
-          each(row, (one) => one.project),
+          each(row, (one) => one.project ?? one.changed_project ?? null),
           muted(
             h(
               "code",

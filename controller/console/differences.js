@@ -5,7 +5,9 @@ import { t } from "./text.js";
 
 /** @param {Difference[]} [all] @returns {string[]} */
 export function differences(all = []) {
-  return all.map(({ field, before, after }) => {
+  // An act that changes nothing, such as an export, has only a remark in English.
+  const changed = all.filter(({ field, before }) => field || before !== '""');
+  return changed.map(({ field, before, after }) => {
     if (!field && before === null) return t("created {0}", after);
     if (!field && after === null) return t("removed");
     return `${field} ${before ?? t("not set")} → ${after ?? t("not set")}`.trim();

@@ -320,6 +320,7 @@ interface AuditRecord {
   sent_to: string | null;
   guard: string | null;
   summary: string;
+  changed_project?: string;
   differences?: Difference[];
   record: { what: unknown };
 }

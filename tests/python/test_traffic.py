@@ -63,7 +63,7 @@ class OneController(Traffic):
     def test_the_system_role_sees_changes_of_deployments_and_routes_and_no_other_act(self):
         system = self.izar("keys create --roles system")
         self.izar("models deploy echo --name tuned --max-batch 16")
-        self.izar("models deploy echo --name tuned --max-batch 1 --max-answer-tokens 9")
+        self.izar("models deploy echo --name tuned --max-batch 1 --idle-after 1h")
         self.izar("routes set canary echo=95 tuned=5")
         self.izar("routes set canary echo=95 tuned=50")
         self.izar("projects set unseen --audit-texts true")
@@ -73,7 +73,7 @@ class OneController(Traffic):
         said = [(one["name"], *difference.values()) for one in changes for difference in one["differences"]]
         self.assertEqual(said[0], ("canary", "targets.tuned", "5", "50"))
         self.assertEqual(
-            said[2:4], [("tuned", "max_answer_tokens", None, "9"), ("tuned", "engine.max_batch", "16", "1")]
+            said[2:4], [("tuned", "idle_after_s", None, "3600"), ("tuned", "engine.max_batch", "16", "1")]
         )
         self.assertEqual(self.get("v1/history", system).json()["changes"], changes)
         self.assertRegex(self.text("history --model tuned"), "deployment tuned .* engine.max_batch 16 -> 1")
@@ -88,7 +88,7 @@ class OneController(Traffic):
         self.izar("projects set cardio-2 --audit-texts true")
         self.izar(f"keys revoke {key['id']}")
         search = "audit search --project cardio --event administered"
-        self.assertEqual(len(self.izar(search)["records"]), 4)
+        self.assertEqual([one["changed_project"] for one in self.izar(search)["records"]], ["cardio"] * 4)
         for form in ("", "--csv"):
             self.assertIn("PUT /v1/projects/cardio: audit_texts false -> true", self.text(f"{search} {form}"))
 

@@ -64,6 +64,9 @@ pub struct Entry {
     pub event: String,
     pub request: Option<TurnId>,
     pub project: Option<String>,
+    /// The project that an administrator's act or a word list was about. A search by project finds it too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub changed_project: Option<String>,
     pub key: Option<String>,
     pub address: Option<IpAddr>,
     pub status: Option<u16>,
@@ -96,6 +99,13 @@ pub struct Texts {
 }
 
 impl Entry {
+    /// The project that made the request, or that was changed.
+    pub fn any_project(&self) -> Option<String> {
+        self.project
+            .clone()
+            .or_else(|| self.changed_project.clone())
+    }
+
     /// The summary, with what has changed.
     pub fn description(&self) -> String {
         match differences::in_words(&self.differences).as_str() {

@@ -21,7 +21,7 @@ pub fn line(entry: &Entry) -> String {
     let fields = [
         ("externalId", Some(entry.seq.to_string())),
         ("cs1Label=site cs1", Some(entry.site.clone())),
-        ("cs2Label=project cs2", entry.project.clone()),
+        ("cs2Label=project cs2", entry.any_project()),
         (
             "cs3Label=request cs3",
             entry.request.map(|id| id.to_string()),

@@ -47,15 +47,24 @@ impl fmt::Display for Difference {
 fn between(before: &Value, after: &Value) -> Vec<Difference> {
     let mut found = Vec::new();
     match (before, after) {
-        (Value::Null, _) | (_, Value::Null) => compare("", name(before), name(after), &mut found),
+        (Value::Null, _) | (_, Value::Null) => compare("", &name(before), &name(after), &mut found),
         _ => compare("", before, after, &mut found),
     }
     found.truncate(DIFFERENCE_LIMIT);
     found
 }
 
-fn name(value: &Value) -> &Value {
-    value.get("id").or(value.get("name")).unwrap_or(value)
+/// Its name, or else the fields that are set.
+fn name(value: &Value) -> Value {
+    let mut name = value
+        .get("id")
+        .or(value.get("name"))
+        .unwrap_or(value)
+        .clone();
+    if let Some(fields) = name.as_object_mut() {
+        fields.retain(|_, field| !field.is_null() && !field.as_array().is_some_and(Vec::is_empty));
+    }
+    name
 }
 
 fn compare(field: &str, before: &Value, after: &Value, found: &mut Vec<Difference>) {
@@ -141,6 +150,11 @@ mod tests {
             (json!({"a": 1}), json!({"b": 2}), "b null -> 2, a 1 -> null"),
             (json!({"a": {"b": 1}}), json!({"a": null}), "a.b 1 -> null"),
             (json!(null), json!({"id": "x", "a": 1}), "created \"x\""),
+            (
+                json!(null),
+                json!({"a": 1, "b": null, "c": []}),
+                "created {\"a\":1}",
+            ),
             (route(1), json!(null), "removed"),
             (route(5), route(50), "targets.new 5 -> 50"),
             (route(5), route(5), ""),

@@ -268,6 +268,11 @@ pub(super) fn entry(position: Position, frame: &Frame<'_>) -> anyhow::Result<Ent
         sent_to,
         guard,
     } = facts(&what);
+    let named = brief.project.map(String::from);
+    let (project, changed_project) = match what {
+        Event::Administered { .. } | Event::FilterSet { .. } => (None, named),
+        _ => (named, None),
+    };
     Ok(Entry {
         position,
         at_ms: brief.ms,
@@ -275,7 +280,8 @@ pub(super) fn entry(position: Position, frame: &Frame<'_>) -> anyhow::Result<Ent
         seq,
         event: brief.event.to_owned(),
         request: brief.request,
-        project: brief.project.map(String::from),
+        project,
+        changed_project,
         key: brief.key.map(str::to_owned),
         address,
         status: brief.status,
