@@ -675,15 +675,15 @@ class Capacity(Calls):
     def test_reader_memory(self, row: Row) -> None:
         self.assertIn("too complex", self.document(expanding(row.limit + 1)))
 
-    @exceeds("time to read a file")
+    @exceeds("processor time to read a file")
     def test_reader_time(self, row: Row) -> None:
         until(lambda: not self.readers())
         document = self.read_slowly()
         (reader,) = until(self.readers)
         # The kernel enforces the limit, so it can be lowered there.
-        until(lambda: resource.prlimit(reader, resource.RLIMIT_CPU)[1] == row.limit // 1000)
-        resource.prlimit(reader, resource.RLIMIT_CPU, (1, 1))
-        self.assertIn("too complex", self.error_of(document, "last_error"))
+        until(lambda: resource.prlimit(reader, resource.RLIMIT_CPU)[0] == row.limit // 1000)
+        resource.prlimit(reader, resource.RLIMIT_CPU, (1, row.limit // 1000))
+        self.assertIn("of processor time", self.error_of(document, "last_error"))
 
     @exceeds("files that are read at once")
     def test_readers(self, row: Row) -> None:

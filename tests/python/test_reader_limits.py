@@ -99,6 +99,10 @@ class Readers(Cluster):
         fits, over = (self.read("a.json", b"[" * n + b"1" + b"]" * n) for n in self.sizes())
         self.check_only(over, fits, f"more than {self.sizes()[0]:,} levels")
 
+    def test_nesting_of_other_xml(self) -> None:
+        fits, over = (self.read("a.xml", b"<r>" * n + b"1" + b"</r>" * n) for n in self.sizes())
+        self.check_only(over, fits, f"more than {self.sizes()[0]:,} levels")
+
     def test_nesting_of_the_parts_of_an_email(self) -> None:
         fits, over = (self.read("a.eml", nested_parts(n).encode()) for n in self.sizes())
         self.check_only(over, fits, f"more than {self.sizes()[0]:,} levels")
@@ -142,6 +146,18 @@ class Readers(Cluster):
         pages = (f"# Q{'x' * 59}\n## {'y' * (n - 60 - len(' > '))}\nlunch" for n in self.sizes())
         fits, over = (self.search(page, "lunch")[0].heading for page in pages)
         self.check_only(fits, over, "Q")
+
+    def test_characters_of_identifying_lines(self) -> None:
+        pages = (f"# A\nCase: 4701\n{'Ward: '.ljust(n - 10, 'x')}\n## B\nlunch" for n in self.sizes())
+        fits, over = (self.search(page, "lunch")[0].subject for page in pages)
+        self.check_only(fits, over, "Ward")
+
+    def test_characters_that_a_split_record_repeats(self) -> None:
+        rows = (f"|{'x' * 74}|{'y' * (n - 86)}|{'Eat. ' * 600}lunch|" for n in self.sizes())
+        size = {"type": "static", "static": {"max_chunk_size_tokens": 500, "chunk_overlap_tokens": 0}}
+        hits = (self.search(f"|name|ward|note|\n|-|-|-|\n{row}", "lunch", chunking_strategy=size) for row in rows)
+        fits, over = (hit.content[0].text for [hit] in hits)
+        self.check_only(fits, over, "ward")
 
     def test_parallel_lines_on_a_pdf_page(self) -> None:
         pages = ("".join(f"300 {2 * y} m 400 {2 * y} l S " for y in range(n)) for n in self.sizes())
@@ -232,10 +248,10 @@ class Readers(Cluster):
         done = subprocess.run([IZAR, "knowledge", "read", file.name], capture_output=True, text=True)
         return done.stdout + done.stderr
 
-    def search(self, markdown: str, query: str) -> Any:
+    def search(self, markdown: str, query: str, **options: Any) -> Any:
         stores = self.openai(max_retries=5).vector_stores
         store = stores.create().id
-        stores.files.upload_and_poll(vector_store_id=store, file=("a.md", markdown.encode()))
+        stores.files.upload_and_poll(vector_store_id=store, file=("a.md", markdown.encode()), **options)
         by_words = {"hybrid_search": {"embedding_weight": 0, "text_weight": 1}}
         return stores.search(store, query=query, max_num_results=50, ranking_options=by_words).data
 

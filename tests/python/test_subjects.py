@@ -1,8 +1,6 @@
 """A passage is found by its document and its record, and a word list masks what it repeats of them."""
 
-import subprocess
-
-from cluster import IZAR, Cluster
+from cluster import Cluster
 
 BY_WORDS = {"hybrid_search": {"embedding_weight": 0, "text_weight": 1}}
 
@@ -45,11 +43,3 @@ class Subjects(Cluster):
         self.assertGreater(halves(), 0)
         self.izar(f"filters set masked {self.folder}/words")
         self.assertEqual(halves(), 0)
-
-    def test_a_reader_is_limited_by_its_processor_time(self):
-        file = self.folder / "large.html"
-        file.write_text("<div>" * 500_000)
-        read = subprocess.run(
-            ["prlimit", "--cpu=2", IZAR, "knowledge", "read", file], capture_output=True, text=True, check=False
-        )
-        self.assertIn("of processor time", read.stderr)
