@@ -22,6 +22,8 @@ const QUESTION: &str = "question questions prompt query input instruction q 问�
 const EXPECTED: &str = "expected expectedanswer expectedanswers expectedoutput answer answers correctanswer \
     reference referenceanswer target ideal output 答案 预期答案 期望答案 参考答案 标准答案 正确答案";
 const SYSTEM: &str = "system systemprompt systemmessage 系统提示 系统提示词";
+/// What a row of totals has in the place of a question.
+const TOTAL: &str = "total totals 合计 总计";
 
 #[derive(Debug, PartialEq, Serialize)]
 pub struct Question {
@@ -33,10 +35,15 @@ pub struct Question {
 }
 
 pub fn read(text: &str) -> anyhow::Result<Vec<Question>> {
+    // Text that was copied from a chat has a code fence. Its first line stays, empty, for the line numbers.
+    let fenced = text
+        .strip_prefix("```")
+        .and_then(|rest| rest.trim_end().strip_suffix("```"));
+    let text = fenced.map_or(text, |rest| rest.trim_start_matches(char::is_alphanumeric));
     let start = text.trim_start_matches(|c: char| c.is_whitespace() || c == '[');
     let questions = match start.trim_end() {
         "" | "]" => Vec::new(),
-        _ if start.starts_with('{') => read_objects(text)?,
+        _ if start.starts_with('{') || start.starts_with("//") => read_objects(text)?,
         _ => read_table(text)?,
     };
     ensure!(!questions.is_empty(), "it has no questions");
@@ -165,6 +172,16 @@ fn read_table(text: &str) -> anyhow::Result<Vec<Question>> {
             );
             continue;
         }
+        ensure!(
+            !is_named(question, TOTAL),
+            "line {}: it is a row of totals; remove it",
+            line()
+        );
+        ensure!(
+            !is_spreadsheet_notation(expected),
+            "line {}: `{expected}` looks like a spreadsheet's notation; write numbers like -1250.5, or add `|` to keep it",
+            line()
+        );
         questions.push(Question {
             question: question.to_owned(),
             expected: alternatives(expected),
@@ -237,6 +254,22 @@ fn is_named(name: &str, known: &str) -> bool {
     known.split_whitespace().any(|one| one == name)
 }
 
+/// Whether a cell has an error, or a number in a form that right answers would miss.
+fn is_spreadsheet_notation(cell: &str) -> bool {
+    let is_error = cell == "#N/A" || (cell.starts_with('#') && cell.ends_with(['!', '?']));
+    let is_numeric = cell.contains(|c: char| c.is_ascii_digit())
+        && cell
+            .chars()
+            .all(|c| c.is_ascii_digit() || ".,()+-E\u{a0}\u{202f}".contains(c));
+    let has_exponent = cell.contains("E+") || cell.contains("E-");
+    let has_decimal_comma = cell
+        .split_once(',')
+        .is_some_and(|(_, rest)| rest.len() != 3 && !rest.contains(['.', ',']));
+    let is_accounting = cell.ends_with([')', '-']);
+    is_error
+        || (is_numeric && (has_exponent || has_decimal_comma || is_accounting || !cell.is_ascii()))
+}
+
 fn alternatives(cell: &str) -> Vec<String> {
     let all = cell.split(['|', '｜']).map(str::trim);
     all.filter(|one| !one.is_empty())
@@ -266,6 +299,7 @@ mod tests {
             "question,expected\n\"Two, or one?\",2|two\n",
             "sep=;\nQuestions;;\n\nNo.;Expected answer; Question \n1;2 | two;Two, or one?\n;;\n",
             "问题\t参考答案\nTwo, or one?\t2｜two\n问题\t参考答案",
+            "```csv\nquestion;expected\nTwo, or one?;2|two\n```\n",
             "id, prompt, answer,\n7, \"Two, or one?\" , 2|two,\n",
             r#"[{"Question": "Two, or one?", "expected": [2, "two"], "system": null}]"#,
         ] {
@@ -285,6 +319,14 @@ mod tests {
     fn an_unclear_file_is_refused_with_its_cause() {
         for (file, cause) in [
             (" \n", "no questions"),
+            ("q;expected\nSum?;1.250,5", "line 2: `1.250,5`"),
+            ("q,expected\nSum?,1.2E+03", "notation"),
+            ("q,expected\nSum?,(3.5)", "notation"),
+            ("q,expected\nSum?,#REF!", "notation"),
+            (
+                "q,expected\nSum?,\"1,250.5\"\nTotal,7",
+                "line 3: it is a row of totals",
+            ),
             ("question,expected\n", "no questions"),
             ("Why?,So\n", "no column of questions"),
             ("prompt,input\na,b\n", "both `prompt` and `input`"),
