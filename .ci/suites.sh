@@ -315,6 +315,7 @@ suite_operators() {
 suite_alert_faults() {
     need redis-server redis-server
     need softhsm2-util softhsm2
+    need pkcs11-tool opensc
     need openssl openssl
     need_programs
     step "alert-faults"

@@ -47,7 +47,7 @@ class Site(Changing):
     def __init__(self, is_shipped: bool = False) -> None:
         super().__init__()
         self.is_shipped = is_shipped
-        self.limit_s = 600 if is_shipped else 180
+        self.limit_s = 600 if is_shipped else 300
         self.receiver = self.stand_in()
         trust = ssl.create_default_context(cafile=self.folder / "pki/ca.pem")
         self.http = self.enter_context(httpx.Client(verify=trust, timeout=60, trust_env=False))

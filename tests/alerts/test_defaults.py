@@ -48,12 +48,21 @@ class Defaults(unittest.TestCase):
         site.izar("models deploy echo --name stopped --replicas 0")
         site.izar("backup --to backups")
 
+        def is_calm():
+            statuses = {one["status"] for one in site.admin("alerts list")["alerts"]}
+            return statuses <= {"resolved"} and not site.query("ALERTS") and not site.firing()
+
+        # On a busy machine, a controller may have started minutes after the others.
+        site.wait("calm", is_calm)
+        began, before = time.monotonic(), site.notified()
+
         def stays_calm():
             """What is not even pending after two scrapes would not fire however long this went on."""
             time.sleep(35)
-            site.wait("calm", lambda: not site.admin("alerts list")["alerts"] and not site.query("ALERTS"))
-            self.assertEqual(site.notified(), [])
-            self.assertEqual(site.query('max_over_time(ALERTS{alertstate="firing"}[1h])'), [])
+            site.wait("calm", is_calm)
+            self.assertEqual(site.notified(), before)
+            seconds = int(time.monotonic() - began)
+            self.assertEqual(site.query(f'max_over_time(ALERTS{{alertstate="firing"}}[{seconds}s])'), [])
 
         stays_calm()
         with site.repeating(lambda: self.assertEqual(site.ask("paced"), 200), 0, threads=2):

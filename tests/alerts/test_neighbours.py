@@ -3,7 +3,6 @@
 import base64
 import itertools
 import json
-import os
 import ssl
 import subprocess
 import sys
@@ -61,10 +60,11 @@ class Neighbours(unittest.TestCase):
     def start_hsm(self):
         folder = self.site.folder
         (folder / "tokens").mkdir()
-        (folder / "aes").write_bytes(os.urandom(32))
-        creation = "--init-token --free --label izar --so-pin 5678"
-        for words in (creation, "--import aes --aes --token izar --label models --id 01"):
-            self.site.run("softhsm2-util", *words.split(), "--pin", (folder / "pin").read_text())
+        for line in (
+            "softhsm2-util --init-token --free --label izar --so-pin 5678",
+            f"pkcs11-tool --module {hsm()} --token-label izar --login --keygen --key-type AES:32 --label models",
+        ):
+            self.site.run(*line.split(), "--pin", (folder / "pin").read_text())
         (self.token,) = (folder / "tokens").iterdir()
         return f'kms = {{ module = "{hsm()}", token = "izar", pin_file = "pin", key = "models" }}\n'
 
@@ -74,6 +74,7 @@ class Neighbours(unittest.TestCase):
         site.launch(C1, settings={C1: settings + self.start_redis() + self.start_store() + self.start_hsm()})
         site.izar("guards set default names")
         site.upload()
+        site.wait("the KMS", lambda: site.izar("tenants set ward --kms-key models"))
         with site.proving(
             "IzarGuardDown", "IzarSyslogDown", "IzarTraceCollectorDown", "IzarProviderDown", "IzarOidcDown",
             "IzarReceiverDown", "IzarRedisDown", "IzarObjectStoreFails", "IzarKmsFails",

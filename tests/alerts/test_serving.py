@@ -97,10 +97,12 @@ class Serving(unittest.TestCase):
 
         def hang():
             site.daemons[AGENT].send_signal(signal.SIGSTOP)
-            time.sleep(4)
+            time.sleep(6)
             site.daemons[AGENT].send_signal(signal.SIGCONT)
 
-        with site.proving("IzarAgentDown", "IzarAgentGivenUp") as fired, site.repeating(hang, 4):
+        # Only an agent with jobs is given up so soon.
+        traffic = site.repeating(site.ask)
+        with site.proving("IzarAgentDown", "IzarAgentGivenUp") as fired, traffic, site.repeating(hang, 4):
             fired()
         with site.proving("IzarAgentDown") as fired, site.repeating(lambda: site.restart(AGENT), 4):
             fired(AGENT)
