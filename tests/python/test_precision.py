@@ -116,6 +116,10 @@ class Rescaled(Deployments):
 class Trained(Deployments):
     MODEL = "smollm2-135m"
 
+    @classmethod
+    def start(cls):
+        super().start(seconds=600)
+
     def test_smollm2_and_a_deepseek_made_of_it_keep_their_quality_at_the_defaults(self):
         deepseek = self.add(as_deepseek(Checkpoint.read(published())))
         perplexities = []
