@@ -115,11 +115,11 @@ class AgainstF32(Trained):
     def test_a_wrong_end_token_fails_even_without_a_report(self):
         model = trained.Checkpoint.read(SMALL)
         # <|endoftext|>, and the full stop.
-        for token in (0, 30):
+        for token, cause in ((0, "goes on after <|im_end|>"), (30, "ordinary text `.`")):
             model.config["eos_token_id"] = token
             self.deploy_changed(model)
-            self.assert_part(self.check("m --only chat")["chat"], "failed", "end token")
-            self.assert_part(self.check("m --only chat --against f32.json")["chat"], "failed", "end token")
+            self.assert_part(self.check("m --only chat")["chat"], "failed", cause)
+            self.assert_part(self.check("m --only chat --against f32.json")["chat"], "failed", cause)
             self.doCleanups()
 
 

@@ -125,14 +125,17 @@ async fn ask(
     // An exact engine repeats the answer, and then shows the token at which it has stopped.
     if !answer.is_cut && !answer.has_thought && turn_end.is_some() && is_exact(&answer.fingerprint)
     {
-        body["max_tokens"] = answer.tokens.max(1).into();
+        body["max_tokens"] = (answer.tokens + 1).into();
         body["ignore_eos"] = true.into();
-        let longer = model.chat(body).await?;
-        let last = longer
-            .text
-            .strip_prefix(answer.text.as_str())
-            .unwrap_or_default()
-            .trim();
+        body["logprobs"] = true.into();
+        let longer = match model.chat(body).await {
+            // A word list forbids log-probabilities.
+            Err(error) if is_invalid(&error) => Answer::default(),
+            longer => longer?,
+        };
+        let last = longer.logprobs["content"][answer.tokens as usize]["token"]
+            .as_str()
+            .unwrap_or_default();
         if longer.fingerprint == answer.fingerprint && !last.is_empty() && !is_marker(last) {
             return Ok(Ending::Wrong(format!(
                 "an answer stops at the ordinary text `{last}`; check the model's end token"
