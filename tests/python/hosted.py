@@ -1,4 +1,4 @@
-"""A stand-in for DeepSeek's API. DeepSeek's own `deepseek-recipe` validates the requests; the events follow its manual."""
+"""A stand-in for DeepSeek's API. Its own `deepseek-recipe` validates the requests; the events follow its manual."""
 
 import http.server
 import json
