@@ -79,7 +79,9 @@ class AgainstF32(Trained):
     def test_f32_passes_with_the_perplexity_of_transformers(self):
         self.assert_sound(self.parts, "perplexity", "recall", "chat", "equality")
         python = Path(shutil.which("vllm")).with_name("python")
-        output = subprocess.check_output([python, "-c", PERPLEXITY, SMALL], input=(self.folder / "f32.json").read_bytes())
+        output = subprocess.check_output(
+            [python, "-c", PERPLEXITY, SMALL], input=(self.folder / "f32.json").read_bytes()
+        )
         for ours, theirs in zip(self.parts["perplexity"]["figures"], map(float, output.split()), strict=True):
             print(ours, "transformers:", theirs)
             self.assertAlmostEqual(ours["perplexity"] / theirs, 1, delta=0.01)
@@ -162,7 +164,9 @@ class AgainstVllm(Trained):
 
 class Compare(Trained):
     def compare(self, other):
-        done = self.models(f"compare m {other} --questions {ROOT}/docs/examples/questions.csv --max-tokens 24 --concurrency 8 --json")
+        done = self.models(
+            f"compare m {other} --questions {ROOT}/docs/examples/questions.csv --max-tokens 24 --concurrency 8 --json"
+        )
         self.assertEqual(done.returncode, 0, done.stderr)
         result = json.loads(done.stdout)
         print(json.dumps(result))
