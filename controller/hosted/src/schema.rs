@@ -1,4 +1,4 @@
-//! Checks an answer against a client's JSON schema, with `boon`. Pure, and it can take a second.
+//! Checks an answer against a client's JSON schema, with `boon`. It can take a second.
 //!
 //! A validator cannot be interrupted, and a few references can make it work for ever. So a cheaper walk first
 //! bounds its work. No reference may leave the schema.
@@ -10,6 +10,8 @@ use serde_json::Value;
 /// How deep a schema may be nested, and how deep a check may go. Both protect the stack.
 const NESTING: usize = 40;
 const DEPTH: usize = 100;
+/// Unoptimized, the validator needs more for these depths than the usual 2 MiB.
+const STACK_BYTES: usize = 64 << 20;
 /// The work of a check, in pairs of a schema and a value. A failed pair takes some hundred bytes.
 const STEPS: usize = 200_000;
 /// So many bytes of a string, or elements of a list, count as another step.
@@ -30,6 +32,10 @@ pub struct Schema {
 impl Schema {
     /// Returns `None` for a schema that is invalid, or beyond the limits.
     pub fn new(text: &str) -> Option<Self> {
+        on_large_stack(|| Self::compile(text))?
+    }
+
+    fn compile(text: &str) -> Option<Self> {
         if text.len() > SCHEMA_BYTES {
             return None;
         }
@@ -64,7 +70,8 @@ impl Schema {
     pub fn accepts(&self, answer: &str) -> bool {
         serde_json::from_str::<Value>(answer).is_ok_and(|value| {
             self.is_affordable(&self.source, &value, 0, &mut 0)
-                && self.compiled.validate(&value, self.root).is_ok()
+                && on_large_stack(|| self.compiled.validate(&value, self.root).is_ok())
+                    == Some(true)
         })
     }
 
@@ -124,6 +131,14 @@ pub fn is_closed(schema: &Value) -> bool {
             "items" | "prefixItems" | "allOf" | "anyOf" | "oneOf" => is_closed(inner),
             _ => true,
         })
+}
+
+/// Returns `None` if no thread can start, or the work panics.
+fn on_large_stack<T: Send>(work: impl FnOnce() -> T + Send) -> Option<T> {
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
+        thread.spawn_scoped(scope, work).ok()?.join().ok()
+    })
 }
 
 /// Whether a schema is cheap to compile, and all its references are paths within it.
