@@ -28,6 +28,15 @@ const LABEL_BYTES: usize = 40;
 /// The fewest digits of a number that identifies something.
 const CODE_DIGITS: usize = 3;
 
+/// The most lines of a signature, with the closing above it.
+const SIGNATURE_LINES: usize = 4;
+
+#[rustfmt::skip]
+const CLOSINGS: &[&str] = &[
+    "signed", "signed by", "signature", "sincerely", "yours sincerely", "yours faithfully", "regards",
+    "kind regards", "best regards", "签名", "签字", "医师签名", "医生签名", "敬礼",
+];
+
 #[derive(Clone, Copy)]
 struct Line<'a> {
     text: &'a str,
@@ -66,6 +75,8 @@ pub(super) fn find(paragraphs: &[Paragraph]) -> Vec<&str> {
 
     let mut found = Vec::new();
     let mut is_collection = false;
+    let mut is_greeted = false;
+    let signer = signer(&lines);
     for (at, line) in lines.iter().enumerate().take(OPENING_LINES) {
         let is_in_section = !line.heading.is_empty() && !heads_all;
         if !line.heading.is_empty() && (line.heading != first_heading || is_chapter) {
@@ -80,7 +91,20 @@ pub(super) fn find(paragraphs: &[Paragraph]) -> Vec<&str> {
         {
             continue;
         }
-        let has_peers = lines.iter().any(|other| are_peers(line.text, other.text));
+        // A single letter may name its subject below the greeting.
+        if line.is_greeting() && lines.iter().filter(|one| one.is_greeting()).count() == 1 {
+            is_greeted = true;
+            continue;
+        }
+        // Another entry would have a number too.
+        let ignored = signer.filter(|_| has_code(line.text));
+        let has_peers = lines
+            .iter()
+            .enumerate()
+            .any(|(place, other)| Some(place) != ignored && are_peers(line.text, other.text));
+        if is_greeted && (has_peers || !line.is_reference()) {
+            break;
+        }
         if kind == Kind::Body || (has_peers && line.is_record) || is_first_subheading(&lines[at..])
         {
             break;
@@ -157,7 +181,32 @@ fn lines(paragraph: &Paragraph) -> impl Iterator<Item = Line<'_>> {
         })
 }
 
+/// The place of the line below the closing that ends a single letter, unless it has a number.
+fn signer(lines: &[Line<'_>]) -> Option<usize> {
+    let closing = lines.iter().position(|line| {
+        let words = line.text.trim_matches(|c: char| !c.is_alphanumeric());
+        CLOSINGS.iter().any(|one| one.eq_ignore_ascii_case(words))
+    })?;
+    let name = lines.get(closing + 1)?;
+    let ends_letter =
+        lines.len() - closing <= SIGNATURE_LINES && name.heading == lines[closing].heading;
+    (ends_letter && !has_code(name.text)).then_some(closing + 1)
+}
+
 impl Line<'_> {
+    fn is_greeting(&self) -> bool {
+        (self.text.starts_with("Dear ") || self.text.starts_with("尊敬的"))
+            && self.text.ends_with([',', ':', '：'])
+            && self.kind() == Kind::Body
+    }
+
+    /// Whether its label says that it names what a letter is about.
+    fn is_reference(&self) -> bool {
+        label(self.text).is_some_and(|(name, _)| {
+            name.eq_ignore_ascii_case("re") || names_party(name) || names_number(name)
+        })
+    }
+
     fn kind(&self) -> Kind {
         let text = self.text;
         if text.chars().nth(SUBJECT_CHARS).is_some() {
@@ -288,6 +337,20 @@ mod tests {
     }
 
     #[test]
+    fn a_greeting_or_a_signature_does_not_hide_the_subject() {
+        for (greeting, line) in [
+            ("", "Name: Jo Ko, case number: 7701"),
+            ("Dear colleague,", "Re: John Smith, case no. 3301"),
+        ] {
+            let rest = "## Course\nGood.\n\nSigned\n\nName: Dr Wu";
+            let letter = format!("# Letter\n\n{greeting}\n\n{line}\n\n{rest}\n\n");
+            assert_eq!(subject(&letter), line);
+            let other = letter.replace("01", "02");
+            assert_eq!(subject(&format!("{letter}{other}")), "");
+        }
+    }
+
+    #[test]
     fn the_first_entry_of_a_collection_is_not_its_subject() {
         for collection in [
             "|drug|mg|\n|-|-|\n|A|500|\n|B|600|",
@@ -296,6 +359,10 @@ mod tests {
             "# Zinc 500 mg\nWarning: no milk\n# Iron\nDaily.",
             "Zinc\nDose: 5 mg\nWarning: no milk\n\nIron\nDose: 9 mg",
             "Zinc\nTake one.\n\nIron\nTake two.",
+            "# Ward\nName: Jo, case 7701\n\nWell.\n\nName: Al",
+            "# Ward\nName: Jo, case 7701\n\nWell.\n\nSigned\n\nName: Al, case 7702",
+            "# Ward\nDear all,\n\nRe: case 3301\n\nWell.\n\nRe: case 3302",
+            "# Ward\nDear all,\n\nCase 3301 is well.\n\nCase 3302 is ill.",
             "# Stock\n- Zinc\n- Iron\n- Salt\n- Soda",
         ] {
             assert_eq!(subject(collection), "", "{collection}");
