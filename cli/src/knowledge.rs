@@ -19,7 +19,7 @@ use anyhow::{bail, ensure};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use crate::api::{Api, table, text};
+use crate::api::{Api, Refused, table, text};
 use crate::chat::Access;
 use crate::printable;
 use crate::show;
@@ -199,6 +199,30 @@ enum Command {
 }
 
 pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()> {
+    let only_reads = matches!(
+        options.command,
+        Command::List { .. }
+            | Command::Download { .. }
+            | Command::Search { .. }
+            | Command::Ask { .. }
+    );
+    match execute(options, common).await {
+        Err(error) if !only_reads => Err(explain_right(error)),
+        ended => ended,
+    }
+}
+
+/// A change begins with a look-up, whose refusal names a right that would not be enough.
+fn explain_right(error: anyhow::Error) -> anyhow::Error {
+    let is_forbidden = matches!(error.downcast_ref(), Some(Refused { status: 403, .. }));
+    if is_forbidden && format!("{error:#}").contains("`documents`") {
+        return error
+            .context("this command needs the operation `files`, which includes `documents`");
+    }
+    error
+}
+
+async fn execute(options: Options, common: &crate::Common) -> anyhow::Result<()> {
     let as_json = common.json;
     if let Command::Read { file } = &options.command {
         return read::run(file, as_json).await;

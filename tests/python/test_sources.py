@@ -142,6 +142,22 @@ class Sources(Ward):
         self.assertEqual(download[-1].read_bytes(), formulary())
         self.assertIn("exists", self.command(*download, status=1))
 
+    def test_the_command_line_adds_no_copy_of_a_withdrawn_document(self):
+        add(self.api, self.store, ("valid.md", b"Dose: 15 mg."))
+        post(self.api, add(self.api, self.store, ("wrong.md", b"Dose: 35 mg.")), "withdraw")
+        same, renamed = (self.write(name, "Dose: 35 mg.") for name in ("wrong.md", "renamed.md"))
+        self.assertIn("stays withdrawn", self.command("knowledge", "add", "ward", same))
+        for verb, *words in (("add", same, "--set", "a=b"), ("add", renamed), ("replace", "valid.md", same)):
+            self.assertIn("which is withdrawn", self.command("knowledge", verb, "ward", *words, status=1))
+        self.assertEqual(found(self.api, self.store, "dose"), ["valid.md"])
+
+    def test_the_command_line_shows_a_subject_and_names_the_right_to_withdraw(self):
+        add(self.api, self.store, ("letter.md", b"# Letter\n\nCase number: 4701\n\n## Course\n\nHalve the dose."))
+        self.key = self.key_for("chat,models,search")
+        for verb in ("search", "ask"):
+            self.assertIn("\n    subject: Case number: 4701\n", self.command("knowledge", verb, "ward", "dose"))
+        self.assertIn("the operation `files`", self.command("knowledge", "withdraw", "ward", "letter.md", status=1))
+
     def test_a_tenant_without_room_can_still_withdraw(self):
         self.izar("tenants set full --context-mib 1")
         self.izar("projects set full --tenant full")

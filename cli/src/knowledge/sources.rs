@@ -36,7 +36,7 @@ pub async fn download(
     })
 }
 
-/// A line with a source's place, date and attributes, and one for each warning.
+/// A line with a source's place, date and attributes, one for each warning, and one for its subject.
 pub fn describe(source: &Value) -> String {
     let added = source["created_at"]
         .as_u64()
@@ -52,6 +52,9 @@ pub fn describe(source: &Value) -> String {
     for warning in source["warnings"].as_array().into_iter().flatten() {
         let message = printable::line(&text(&warning["message"]));
         lines += &format!("\n    warning: {message}");
+    }
+    if let Some(subject) = source["subject"].as_str() {
+        lines += &format!("\n    subject: {}", printable::line(subject));
     }
     lines
 }
