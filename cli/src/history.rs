@@ -3,13 +3,12 @@
 use std::cmp::Reverse;
 
 use clap::Args;
-use izar_admin_types::audit::differences;
 use izar_admin_types::history::{ChangeKind, Figures, ServingChange, Share, TrafficReport};
 use izar_admin_types::overview::Table;
 use izar_client::admin::escape;
 
 use crate::names::warn_if_unknown;
-use crate::{Common, period, show};
+use crate::{Common, changes, period, show};
 
 /// The models and projects that are shown; `--json` has more.
 const ROWS: usize = 10;
@@ -76,6 +75,7 @@ impl Selection {
 pub async fn run(Options { selection, steps }: Options, common: &Common) -> anyhow::Result<()> {
     let path = format!("/v1/history?steps={steps}{}", selection.parameters());
     let report: TrafficReport = common.admin().get(&common.listing(&path)).await?;
+    period::warn_if_empty(&selection.since, &selection.until, false);
     if !report.is_complete {
         eprintln!(
             "warning: some requests are missing, because this controller is still reading the audit trail, or lacks a part of it"
@@ -180,6 +180,6 @@ fn change(change: &ServingChange) -> Vec<String> {
         show::time(change.at_ms),
         format!("{kind} {}", change.name),
         change.actor.as_deref().unwrap_or("autoscaling").to_owned(),
-        differences::in_words(&change.differences),
+        changes::in_words(&change.differences),
     ]
 }

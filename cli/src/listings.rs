@@ -9,6 +9,7 @@ use izar_admin_types::trace::EventKind;
 use izar_admin_types::{self as view, Standing, WithOldNames};
 use izar_client::admin::{Admin, escape};
 use izar_common::clock::wall_ms;
+use izar_state::turns::facts::{NO_REVISION, provider_of};
 use serde_json::{Value, json};
 
 use crate::filters::describe;
@@ -202,6 +203,15 @@ pub async fn explain(request: &str, common: &Common) -> anyhow::Result<()> {
     show::print(common.json, &explained, human_story)
 }
 
+/// A hosted turn without an answer may have only the number that it reserved.
+fn tokens_in(turn: &view::TurnView) -> String {
+    let is_hosted = turn.revision == NO_REVISION && provider_of(&turn.deployment).is_some();
+    match is_hosted && turn.finish.is_none() && turn.completion_tokens == 0 {
+        true => format!("at most {}", turn.prompt_tokens),
+        false => turn.prompt_tokens.to_string(),
+    }
+}
+
 pub fn human_story(explained: &view::Explained) -> String {
     let mut lines = vec![format!("request {}", explained.turn)];
     match &explained.record {
@@ -225,7 +235,7 @@ pub fn human_story(explained: &view::Explained) -> String {
             };
             lines.push(format!(
                 "  record: {} by key {} of project {}, {} tokens in, {} out, {}{reason}{exact}{lasted}",
-                turn.deployment, turn.key, turn.project, turn.prompt_tokens, turn.completion_tokens, turn.outcome
+                turn.deployment, turn.key, turn.project, tokens_in(turn), turn.completion_tokens, turn.outcome
             ));
             let facts = RequestFacts::among(&turn.details.parameters);
             if let Some(version) = &turn.details.filter {
@@ -356,7 +366,7 @@ pub async fn turns(command: Turns, common: &Common) -> anyhow::Result<()> {
                     t.site.to_string(),
                     t.node.to_string(),
                     t.outcome.clone(),
-                    t.prompt_tokens.to_string(),
+                    tokens_in(t),
                     t.completion_tokens.to_string(),
                     show::or_dash(t.waited_ms),
                     show::or_dash(t.duration_ms),

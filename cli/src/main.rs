@@ -18,6 +18,7 @@ mod backup;
 mod bench;
 mod bundle;
 mod cache;
+mod changes;
 mod chat;
 mod clock;
 mod common;

@@ -143,6 +143,7 @@ class Remote(Cluster):
         for command, said in (
             ("audit search --since 2026-12-01 --until 2026-12-01", "--until is not included"),
             ("audit search --since 2999-01-01", "in the future"),
+            ("history --since 2999-01-01", "in the future"),
             ("usage --from 2999-01", "in the future"),
             ("usage --from 1m", "counts minutes"),
             ("audit search --limit 2", "only the newest 2"),

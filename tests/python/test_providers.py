@@ -266,6 +266,16 @@ class Providers(Configured):
         self.assertEqual((first["model"], first["id"]), ("echo", again["id"]))
         opened = self.izar(f"audit search --project {self.project} --event turn_opened")["records"]
         self.assertCountEqual([one["record"]["what"]["opening"]["deployment"] for one in opened], [FAR, NEXT, "echo"])
+        self.assertEqual(self.run_izar(f"turns list --project {self.project}").stdout.count("at most "), 2)
+        trail = self.run_izar(f"audit search --project {self.project}").stdout
+        self.assertEqual(trail.count("tokens reserved for the prompt"), 2)
+        self.assertIn("allowed, without documents", trail)
+
+        self.izar(f"routes set counted {FAR} --fallback echo")
+        self.assertNotIn("also_h", self.run_izar("audit search --event administered").stdout)
+        self.assertEqual(self.answerer("counted"), "echo")
+        expected = [(1, 1), (1, 0)]
+        until(lambda: [(one["requests"], one["passed_on"]) for one in self.traffic("counted").values()] == expected)
 
         self.next.reset()
         limits = "--concurrent-requests 1 --requests-per-second 1 --burst 1"

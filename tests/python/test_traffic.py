@@ -78,6 +78,9 @@ class OneController(Traffic):
         )
         self.assertEqual(self.get("v1/history", system).json()["changes"], changes)
         self.assertRegex(self.text("history --model tuned"), "deployment tuned .* engine.max_batch 16 -> 1")
+        self.assertIn("route canary", self.text("history --model tuned"))
+        for nothing in ("model=absent", "since=2999-01-01"):
+            self.assertEqual(self.get(f"v1/history?{nothing}", system).json()["changes"], [])
         self.assertEqual(self.get("v1/acts", system).status_code, 403)
         self.assertEqual(self.get("v1/history", self.izar("keys create")).status_code, 403)
         for wrong in ("steps=0", "steps=9999", "since=soon", "user=x"):

@@ -293,6 +293,11 @@ impl Routed {
     }
 }
 
+/// Whether a hosted turn that fails in this way leaves its request to a fall-back.
+pub(crate) fn lets_pass(error: &Error) -> bool {
+    error.fault().is_some() && Refusals::default().note(error, true).is_some()
+}
+
 pub(crate) fn not_ready(deployment: &DeploymentId) -> Error {
     let reason = format!("no replica of {deployment} is ready");
     Error::NoReplica { reason }

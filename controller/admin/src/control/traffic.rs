@@ -4,18 +4,19 @@
 //! and routes, and the last week's turns as the state would show them.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use axum::Json;
 use axum::extract::State as Extract;
-use izar_admin_types::history::{Changes, TrafficReport};
+use izar_admin_types::history::{ChangeKind, Changes, ServingChange, TrafficReport};
 use izar_admin_types::{TurnView, Turns};
 use izar_cluster::audit::turns::{self, Filter};
 use izar_common::clock::wall_ms;
-use izar_common::id::TurnId;
+use izar_common::id::{DeploymentId, TurnId};
 use izar_history::{History, Query, WEEK_MS};
-use izar_state::State;
 use izar_state::turns::Turn;
+use izar_state::{Config, State};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -74,16 +75,24 @@ pub(super) async fn history(
     Extract(control): Shared,
     asked: Asked<HistoryQuery>,
 ) -> Result<Json<TrafficReport>, Error> {
-    read(&control, query(asked)?, History::report).await
+    read(&control, query(asked)?, |history, config, query, now_ms| {
+        TrafficReport {
+            changes: relevant_changes(history, config, query, now_ms),
+            ..history.report(query, now_ms)
+        }
+    })
+    .await
 }
 
 pub(super) async fn changes(
     Extract(control): Shared,
     asked: Asked<HistoryQuery>,
 ) -> Result<Json<Changes>, Error> {
-    read(&control, query(asked)?, |history, query, now_ms| Changes {
-        changes: history.changes(query, now_ms),
-        is_complete: history.is_complete(),
+    read(&control, query(asked)?, |history, config, query, now_ms| {
+        Changes {
+            changes: relevant_changes(history, config, query, now_ms),
+            is_complete: history.is_complete(),
+        }
     })
     .await
 }
@@ -157,20 +166,66 @@ async fn search(
 async fn read<T: Send + 'static>(
     control: &Control,
     asked: HistoryQuery,
-    answer: fn(&mut History, &Query, u64) -> T,
+    answer: fn(&mut History, &Config, &Query, u64) -> T,
 ) -> Result<Json<T>, Error> {
     let period = period(asked.since, asked.until)?;
     let query = Query {
         since_ms: period.start,
-        until_ms: period.end,
+        // A period in the future is moved to the present, where it must still be empty.
+        until_ms: if period.start > wall_ms() {
+            0
+        } else {
+            period.end
+        },
         model: asked.model,
         project: asked.project,
         steps: in_range("steps", asked.steps.unwrap_or(STEPS), 1, STEP_LIMIT)?.into(),
     };
     let disk = control.trail(asked.stale).await?;
+    let config = control.parts.raft.config().borrow().clone();
     let audit = control.parts.audit.clone();
-    let read = move || audit.with_history(&disk, |history, _| answer(history, &query, wall_ms()));
+    let read = move || {
+        audit.with_history(&disk, |history, _| {
+            answer(history, &config, &query, wall_ms())
+        })
+    };
     blocking(read).await.map(Json)
+}
+
+/// With a model, leaves out the routes that neither lead to it now nor name it in a change of the last week.
+fn relevant_changes(
+    history: &History,
+    config: &Config,
+    query: &Query,
+    now_ms: u64,
+) -> Vec<ServingChange> {
+    let mut changes = history.changes(query, now_ms);
+    let Some(model) = query.model.as_deref() else {
+        return changes;
+    };
+    let (weight, quoted) = (format!("targets.{model}"), format!("\"{model}\""));
+    let names_it = |change: &ServingChange| {
+        change.differences.iter().any(|it| {
+            let mut values = it.before.iter().chain(&it.after);
+            it.field == weight || values.any(|value| value.contains(&quoted))
+        })
+    };
+    let leads_to_it = |name: &str| {
+        let id = DeploymentId::new(name).ok();
+        let route = id.and_then(|id| config.route_or_alias(&id));
+        route.is_some_and(|it| it.listed().chain(&it.hosted).any(|id| id.as_str() == model))
+    };
+    let week = Query {
+        since_ms: 0,
+        until_ms: u64::MAX,
+        ..query.clone()
+    };
+    let naming = history.changes(&week, now_ms).into_iter().filter(names_it);
+    let named: BTreeSet<String> = naming.map(|change| change.name).collect();
+    changes.retain(|it| {
+        it.kind != ChangeKind::Route || named.contains(&it.name) || leads_to_it(&it.name)
+    });
+    changes
 }
 
 /// The newest `limit` turns of each site that the state still has.

@@ -302,6 +302,8 @@ impl Turn {
         let Self {
             inference, request, ..
         } = self;
+        let is_passed_on = request.may_pass_on()
+            && matches!(&ended, Ended::Failed(error) if crate::routes::lets_pass(error));
         let unsent = send_last_event(
             &inference,
             &request,
@@ -315,7 +317,7 @@ impl Turn {
             Recorder::Here => {
                 inference.metrics.turns.with(&[name]).add(1);
                 count_hits(&inference, &request, &totals.course.hits);
-                count_route(&inference, &request, &outcome);
+                count_route(&inference, &request, &outcome, is_passed_on);
                 if !is_recorded {
                     record::record_end(&inference, request.ctx.turn, outcome).await;
                 }
@@ -464,13 +466,14 @@ fn list(inference: &Inference, request: &Admitted) -> Listed {
     listed
 }
 
-fn count_route(inference: &Inference, request: &Admitted, outcome: &Outcome) {
+fn count_route(inference: &Inference, request: &Admitted, outcome: &Outcome, is_passed_on: bool) {
     let Some(routed) = &request.served.routed else {
         return;
     };
     let name = match outcome {
         Outcome::Finished { .. } => "finished",
         Outcome::Cancelled { .. } => "cancelled",
+        Outcome::Failed { .. } if is_passed_on => "passed_on",
         Outcome::Failed { status: 429, .. } if request.served.hosted.is_some() => "failed",
         Outcome::Failed { status: ..500, .. } => "refused",
         Outcome::Failed { .. } | Outcome::Abandoned => "failed",
