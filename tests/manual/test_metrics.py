@@ -62,7 +62,7 @@ def declared():
     files = (file for file in (ROOT / "controller").rglob("*.rs") if "tests" not in (file.stem, file.parent.name))
     source = "".join(file.read_text(encoding="utf-8").partition("#[cfg(test)]\nmod tests {")[0] for file in files)
     found = {}
-    for name, labels, maker in re.findall(r'(?s)Family::register\(\s*\w+,\s*"(\w+)".*?&\[(.*?)\],\s*(\w+)', source):
+    for name, labels, maker in re.findall(r'(?s)Family::register\(\s*\w+,\s*"(\w+)".*?&\[(.*?)\],[\s|]*(\w+)', source):
         suffix, kind = ("_total", "counter") if maker == "Counter" else ("", "histogram")
         found[name + suffix] = (kind, set(re.findall(r"\w+", labels)))
     for name, kind in re.findall(r'(?s)\.numbers?\(\s*"(izar_\w+)".*?Kind::(\w+)', source):

@@ -35,6 +35,7 @@ UNSHOWN = (
     "downloading {",
     "{why}; trying again",
     "watch of a worker",
+    "the provider {cause}",
     "Failures in a row of ",
     "Sorry, ",
     "Bearer ",
