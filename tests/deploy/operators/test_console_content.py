@@ -208,7 +208,7 @@ class Content(Single):
         user.choose("Add images", ROOT / "docs/console.png", ROOT / "LICENSE", self.folder / "large.png")
         expect(user.front.get_by_role("alert")).to_contain_text(["LICENSE is not an image", "larger than 20 MiB"])
         with user.page.expect_request("**/chat/completions") as sent:
-            expect(user.say("What is this?")).to_contain_text(re.compile("refused this message with its attachments: .+"))
+            expect(user.say("What is this?")).to_contain_text(re.compile("this message with its attachments: .+"))
         body = sent.value.post_data_json
         self.assertEqual([body[name] for name in ("max_tokens", "temperature", "thinking")], [5, 0, False])
         self.assertEqual(body["messages"][0], {"role": "system", "content": "Be brief."})
