@@ -136,8 +136,12 @@ class Reindexed(Unpacked):
             (testbed.folder / name).write_text(text)
             return knowledge(f"add {store['id']} {name}")[0]["id"]
 
+        # The fixture has a fees.md too, whose name counts once it is reindexed.
+        by_name = "A transfer costs two euros."
+
         def check_fees(node):
-            self.assertEqual(found("fees", node) + found("開門", node), ["Fees\n5 yuan.", "柜台九点开门。"])
+            self.assertEqual(found("fees", node), ["Fees\n5 yuan.", by_name])
+            self.assertEqual(found("開門", node), ["柜台九点开门。"])
             document = testbed.api(key, f"GET {path}/files/{fees}", node=node)
             self.assertEqual(document["reindexing"]["status"], "completed")
             self.assertEqual([warning["code"] for warning in document["warnings"]], ["struck_text"])
@@ -175,7 +179,7 @@ class Reindexed(Unpacked):
         check_fees("a-c1")
         self.assertEqual(found("loans"), [])
         testbed.api(key, f"DELETE /v1/files/{fees}")
-        self.assertEqual(found("fees"), [])
+        self.assertEqual(found("fees"), [by_name])
 
 
 class WithoutKms(Unpacked):
