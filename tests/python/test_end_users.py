@@ -206,9 +206,8 @@ class OneSite(Users, Cluster):
         self.assertEqual(question, {"role": "user", "content": "\x1b[2J", "images": [base64.b64encode(image).decode()]})
         self.assertEqual(answer["content"], own[0].output_text)
         digest = re.search(r"user=(\w+)", self.printed("--json audit search", "exported"))[1]
-        self.assertEqual(
-            str(self.izar("audit search --event administered")).count(f"conversations of user {digest}"), 2
-        )
+        records = self.izar("audit search --event administered")["records"]
+        self.assertEqual(sum(f"conversations of user {digest}" in str(one) for one in records), 2)
 
         for role, statuses in (("audit", [200, 200, 403]), ("security", [403, 403, 200])):
             headers = {"Authorization": f"Bearer {self.izar(f'keys create --roles {role}')['key']}"}

@@ -3,6 +3,7 @@
 import json
 import random
 import re
+import shutil
 import unittest
 from urllib.parse import quote, unquote
 
@@ -47,7 +48,10 @@ class Numbers(Cluster):
     @classmethod
     def setUpClass(cls):
         super().setUpClass()
-        cls.izar(f"models import {ROOT}/tests/golden/llama --name tiny")
+        # The instructions for tools nearly fill its own context.
+        config = shutil.copytree(ROOT / "tests/golden/llama", cls.folder / "tiny") / "config.json"
+        config.write_text(json.dumps(json.loads(config.read_text()) | {"max_position_embeddings": 1024}))
+        cls.izar(f"models import {config.parent} --name tiny")
         cls.serve("tiny", "tiny")
 
     def setUp(self):
