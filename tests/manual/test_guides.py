@@ -155,6 +155,12 @@ class WithEcho(Reader):
         self.do("izar models deploy echo --name prod --wait")
         self.follow()
 
+    def test_support_bundle(self):
+        self.start()
+        self.open("support-bundle")
+        self.follow()
+        self.assertIn("agents/a1/workers.txt", self.do("tar tzf izar-support.tar.gz"))
+
     def test_history(self):
         self.start()
         self.open("history")

@@ -41,6 +41,16 @@ class Models(Reader):
         self.wait_for("izar --json agents list | jq -e '.agents[0].workers | length == 1'")
         self.follow()
 
+    def test_checking(self):
+        self.start()
+        self.open("checking")
+        self.follow(until="izar models pull")
+        # These steps need eight cards. The two small deployments stand in for their result.
+        self.take(until="izar models compare")
+        self.names |= {"v41-izar": "int4", "v41": "f32"}
+        self.do(f"cat >questions.csv <<'END'\n{self.block('question,expected').strip()}\nEND")
+        self.follow()
+
     def test_drafts(self):
         self.start()
         self.open("drafts")
