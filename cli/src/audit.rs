@@ -264,10 +264,15 @@ async fn search_csv(filter: &Filter, limit: usize, common: &Common) -> anyhow::R
     filter.find(limit, common, print).await
 }
 
+/// An act does not show that its project exists: it may have been refused for the same typing error.
+fn confirms_names(records: &[Entry]) -> bool {
+    records.iter().any(|entry| entry.changed_project.is_none())
+}
+
 async fn tail(filter: &Filter, is_cef: bool, common: &Common) -> anyhow::Result<()> {
     use std::io::Write;
     let mut page = filter.page(&format!("limit={TAIL}"), common).await?;
-    if page.records.is_empty() {
+    if !confirms_names(&page.records) {
         filter.warn_of_unknown_names(common).await;
     }
     page.records.reverse();
@@ -303,6 +308,7 @@ impl Filter {
         mut take: impl FnMut(Vec<Entry>) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let (mut found, mut next) = (0, Some(Position::END));
+        let mut are_names_confirmed = false;
         while let Some(before) = next.filter(|_| found < limit) {
             let count = (limit - found).min(PAGE_LIMIT as usize);
             let page = self
@@ -310,9 +316,10 @@ impl Filter {
                 .await?;
             next = page.next();
             found += page.records.len();
+            are_names_confirmed |= confirms_names(&page.records);
             take(page.records)?;
         }
-        if found == 0 {
+        if !are_names_confirmed {
             self.warn_of_unknown_names(common).await;
         }
         Ok(())
