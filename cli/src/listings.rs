@@ -4,12 +4,11 @@
 mod drain;
 
 use clap::Subcommand;
-use izar_admin_types::audit::RequestFacts;
+use izar_admin_types::audit::{NO_REVISION, RequestFacts, provider_of};
 use izar_admin_types::trace::EventKind;
 use izar_admin_types::{self as view, Standing, WithOldNames};
 use izar_client::admin::{Admin, escape};
 use izar_common::clock::wall_ms;
-use izar_state::turns::facts::{NO_REVISION, provider_of};
 use serde_json::{Value, json};
 
 use crate::filters::describe;

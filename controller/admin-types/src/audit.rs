@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use izar_common::id::TurnId;
 use izar_state::audit::acts::Act;
 pub use izar_state::audit::{Event, LegalHold, Position, Record};
-pub use izar_state::turns::facts::RequestFacts;
+pub use izar_state::turns::facts::{NO_REVISION, RequestFacts, provider_of};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
