@@ -139,7 +139,8 @@ impl History {
                 continue;
             }
             if let Err(error) = self.read(segment, now_ms) {
-                log::warn!(segment = number, error = format!("{error:#}"); "the history of traffic lacks an audit segment");
+                // Usual after rejoining. `review` counts it once it has arrived.
+                log::info!(segment = number, error = format!("{error:#}"); "the history of traffic lacks an audit segment");
                 self.progress.gaps.push(number);
             }
             (self.progress.segment, self.progress.offset) = (number + 1, 0);
