@@ -87,11 +87,13 @@ pub fn router(handles: &Handles, parts: &Parts) -> Router {
     for dialect in DIALECTS.iter().copied() {
         router = router.route(dialect.route(), post(Endpoint::of(dialect)));
     }
-    let spans = axum::middleware::from_fn_with_state(
-        (handles.turns.clone(), traces.clone()),
-        spans::follow,
-    );
-    let router = complete(router.with_state(gateway.clone())).layer(spans);
+    let mut router = complete(router.with_state(gateway.clone()));
+    if traces.is_on() {
+        router = router.layer(axum::middleware::from_fn_with_state(
+            (handles.turns.clone(), traces.clone()),
+            spans::follow,
+        ));
+    }
     // The outermost layer, so that browsers can also read errors.
     match access.cors() {
         Some(cors) => router.layer(cors),

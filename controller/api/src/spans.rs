@@ -12,7 +12,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use http_body_util::BodyExt;
 use izar_admin_types::trace::{EventKind, Trace};
-use izar_cluster::traces::{self, Span, TRACEPARENT, Traces};
+use izar_cluster::traces::{self, Span, Traces};
 use izar_common::id::{NodeId, TurnId, WorkerId};
 use izar_common::key_text::redact;
 use izar_gateway::front::{REQUEST_ID, Streamed, context};
@@ -45,7 +45,7 @@ pub(super) async fn follow(
     let is_api = ctx.label.dialect != "none";
     let name = || format!("{method} {route}");
     let span = is_api.then(|| traces.span(name, headers)).flatten();
-    if span.is_none() && !headers.contains_key(TRACEPARENT) {
+    if span.is_none() {
         return next.run(request).await;
     }
 

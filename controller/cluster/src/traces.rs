@@ -111,6 +111,11 @@ impl Traces {
         })
     }
 
+    /// Whether there is a collector.
+    pub fn is_on(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// Sends an empty batch to a collector that has failed, until it answers. Runs for ever. Cancellation-safe.
     pub async fn watch(self) {
         let Some((.., collector)) = self.0 else {
@@ -139,12 +144,14 @@ impl Traces {
 }
 
 /// The `traceparent` for a response: that of its span, or else the request's own if it is valid.
-pub fn response_headers(span: Option<&Span>, request: &HeaderMap) -> HeaderMap {
+pub fn traceparent(span: Option<&Span>, request: &HeaderMap) -> Option<HeaderValue> {
+    if span.is_none() && !request.contains_key(TRACEPARENT) {
+        return None;
+    }
     let mut headers = HeaderMap::new();
     let context = span.map_or_else(|| parent(request), |span| span.context.clone());
     TraceContextPropagator::new().inject_context(&context, &mut HeaderInjector(&mut headers));
-    let traceparent = headers.remove(TRACEPARENT);
-    HeaderMap::from_iter(traceparent.map(|value| (TRACEPARENT, value)))
+    headers.remove(TRACEPARENT)
 }
 
 fn parent(request: &HeaderMap) -> Context {

@@ -12,6 +12,7 @@ use axum::http::{HeaderName, HeaderValue, Request, Response, Version, header};
 use bytes::Bytes;
 use hyper::body::Body as HttpBody;
 use izar_cluster::metrics::Metrics;
+use izar_cluster::traces::{self, TRACEPARENT};
 use izar_common::clock::wall_ms;
 use izar_common::id::TurnId;
 use izar_common::tasks;
@@ -74,6 +75,10 @@ impl Front {
         let (mut parts, body) = request.into_parts();
         parts.extensions.insert(ctx);
         let version = parts.version;
+        let traceparent = match parts.headers.contains_key(TRACEPARENT) {
+            true => traces::response_headers(None, &parts.headers).remove(TRACEPARENT),
+            false => None,
+        };
         let (body, leftover) = lend(body, &parts);
         let request = Request::from_parts(parts, Body::new(body));
         let mut response = match client {
@@ -110,6 +115,10 @@ impl Front {
         let id = HeaderValue::try_from(ctx.turn.to_string()).expect("a turn id is plain ASCII");
         // A resumed stream already has the id of its turn.
         response.headers_mut().entry(REQUEST_ID).or_insert(id);
+        // A request that has a span already names that.
+        if let Some(value) = traceparent {
+            response.headers_mut().entry(TRACEPARENT).or_insert(value);
+        }
         let Label { dialect, route } = ctx.label;
         self.metrics
             .requests

@@ -175,7 +175,7 @@ async fn receive(
 async fn begin(
     gateway: &Gateway,
     received: Received,
-    request: Request,
+    request: Box<Request>,
     once: Option<Once>,
     permit: Option<Permit<KeyId>>,
 ) -> Result<Response<Body>, Error> {
@@ -199,7 +199,7 @@ async fn begin(
 async fn begin_within_quota(
     gateway: &Gateway,
     mut received: Received,
-    mut request: Request,
+    mut request: Box<Request>,
     once: Option<Once>,
     permit: Permit<KeyId>,
 ) -> Result<Response<Body>, Error> {
@@ -238,8 +238,9 @@ async fn wait_for_intake(
     permit.map_err(|busy| Error::too_many(limit, busy))
 }
 
-fn parse(dialect: &dyn Dialect, body: &[u8]) -> Result<Request, Error> {
-    at_length(body.len(), || dialect.parse(body))
+/// The request is boxed, because each future that passes it on would hold copies of it.
+fn parse(dialect: &dyn Dialect, body: &[u8]) -> Result<Box<Request>, Error> {
+    at_length(body.len(), || dialect.parse(body).map(Box::new))
 }
 
 /// Reads the `Idempotency-Key`. Its hash depends on the pepper, so a request that was first sent
@@ -265,7 +266,7 @@ fn once(
 async fn respond_once(
     gateway: &Gateway,
     mut received: Received,
-    request: Request,
+    request: Box<Request>,
     once: Once,
     permit: Option<Permit<KeyId>>,
 ) -> Result<Response<Body>, Error> {
@@ -359,7 +360,7 @@ async fn resume_kept(
 async fn respond(
     gateway: &Gateway,
     received: Received,
-    request: Request,
+    request: Box<Request>,
     claim: Claim,
     permit: Option<Permit<KeyId>>,
 ) -> Result<Response<Body>, Error> {
@@ -373,14 +374,14 @@ async fn respond(
 async fn respond_by_model(
     gateway: &Gateway,
     received: Received,
-    request: Request,
+    request: Box<Request>,
     claim: Claim,
     permit: Option<Permit<KeyId>>,
 ) -> Result<Response<Body>, Error> {
     if request.prompts.len() > 1 {
         // Each prompt waits for its own permit.
         drop(permit);
-        return Box::pin(prompts::answer(gateway, received, request, &claim)).await;
+        return Box::pin(prompts::answer(gateway, received, *request, &claim)).await;
     }
     let (dialect, is_repeated) = (received.dialect, matches!(claim, Claim::Repeat(_)));
     let (admitted, head) = prepare(gateway, received, request, claim).await?;
@@ -420,7 +421,7 @@ async fn respond_by_model(
 async fn prepare(
     gateway: &Gateway,
     received: Received,
-    mut request: Request,
+    mut request: Box<Request>,
     claim: Claim,
 ) -> Result<(Box<Admitted>, Head), Error> {
     let background = request.options.background;

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::hash::{Hash, Hasher};
 use std::sync::{Mutex, MutexGuard};
 
 use prometheus_client::encoding::{EncodeLabel, EncodeLabelSet, LabelSetEncoder};
@@ -84,7 +85,7 @@ const SEPARATOR: char = '\0';
 
 /// Names and values of labels. The values are one string, so that looking up a series allocates
 /// once.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Eq)]
 struct Labels {
     names: &'static [&'static str],
     values: String,
@@ -103,6 +104,19 @@ impl Labels {
             names,
             values: joined,
         }
+    }
+}
+
+// All series of a metric have the same names.
+impl PartialEq for Labels {
+    fn eq(&self, other: &Self) -> bool {
+        self.values == other.values
+    }
+}
+
+impl Hash for Labels {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.values.hash(state);
     }
 }
 

@@ -9,6 +9,7 @@
 //! replies.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -161,21 +162,31 @@ impl Proposer {
         let mut arrived = Vec::new();
         // Until when the backlog may wait for other commands; `None` if it may not, or is empty.
         let mut ride: Option<Instant> = None;
+        let mut timer = pin!(tokio::time::sleep(PATIENCE));
+        let end = self.end.clone();
+        let mut ended = pin!(end.cancelled());
         loop {
             if ride.is_some_and(|until| until <= Instant::now()) {
                 ride = None;
             }
             let pause = ride.or_else(|| self.send_backlog(&mut backlog, &mut next_seq));
-            let wake = self.next_wake();
+            let reminder = self.next_wake();
+            let wake = reminder.into_iter().chain(pause).min();
+            if let Some(wake) = wake.filter(|wake| *wake != timer.deadline()) {
+                timer.as_mut().reset(wake);
+            }
             tokio::select! {
                 biased;
-                () = self.end.cancelled() => break,
+                () = &mut ended => break,
                 changed = self.leadership.changed() => match changed {
                     Ok(()) => self.resend(|_| true),
                     Err(_) => break,
                 },
                 () = self.unsettled.settled.notified() => {}
-                () = tokio::time::sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => self.remind(),
+                () = &mut timer, if wake.is_some() => match wake == reminder {
+                    true => self.remind(),
+                    false => ride = None,
+                },
                 count = self.commands.recv_many(&mut arrived, BATCH_COMMANDS), if backlog.is_empty() || ride.is_some() => {
                     if count == 0 {
                         break;
@@ -185,7 +196,6 @@ impl Proposer {
                     ride = (alone && !full).then(|| ride.unwrap_or_else(|| Instant::now() + RIDE));
                     backlog.extend(arrived.drain(..));
                 }
-                () = tokio::time::sleep_until(pause.unwrap_or_else(Instant::now)), if pause.is_some() => ride = None,
             }
         }
         self.unsettled.lock().clear();

@@ -36,7 +36,7 @@ pub fn admitter(gateway: Gateway) -> Admit {
 pub(super) async fn submit(
     gateway: &Gateway,
     received: Received,
-    request: Request,
+    request: Box<Request>,
     once: Option<Once>,
 ) -> Result<(TurnId, Omitted), Error> {
     let Received {

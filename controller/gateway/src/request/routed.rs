@@ -18,7 +18,7 @@ use crate::Gateway;
 pub(super) async fn respond(
     gateway: &Gateway,
     received: Received,
-    request: Request,
+    request: Box<Request>,
     claim: Claim,
     mut permit: Option<Permit<KeyId>>,
 ) -> Result<Response<Body>, Error> {
@@ -39,7 +39,7 @@ pub(super) async fn respond(
 pub(super) async fn prepare(
     gateway: &Gateway,
     received: Received,
-    request: Request,
+    request: Box<Request>,
     claim: Claim,
 ) -> Result<(Box<Admitted>, Head), Error> {
     let attempt = |received, request, claim| super::prepare(gateway, received, request, claim);
@@ -53,9 +53,9 @@ pub(super) async fn prepare(
 async fn offer<T, F: Future<Output = Result<T, Error>>>(
     gateway: &Gateway,
     mut received: Received,
-    mut request: Request,
+    mut request: Box<Request>,
     mut claim: Claim,
-    mut attempt: impl FnMut(Received, Request, Claim) -> F,
+    mut attempt: impl FnMut(Received, Box<Request>, Claim) -> F,
 ) -> Result<T, Error> {
     received.ctx = received.ctx.or_user(request.options.user);
     let targets = gateway
