@@ -12,7 +12,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use http_body_util::BodyExt;
 use izar_admin_types::trace::{EventKind, Trace};
-use izar_cluster::traces::{self, Span, Traces};
+use izar_cluster::traces::{self, Span, TRACEPARENT, Traces};
 use izar_common::id::{NodeId, TurnId, WorkerId};
 use izar_common::key_text::redact;
 use izar_gateway::front::{REQUEST_ID, Streamed, context};
@@ -49,7 +49,7 @@ pub(super) async fn follow(
         return next.run(request).await;
     }
 
-    let traceparent = traces::response_headers(span.as_ref(), headers);
+    let traceparent = traces::traceparent(span.as_ref(), headers).map(|value| (TRACEPARENT, value));
     let ending = span.filter(Span::is_sampled).map(|span| {
         span.set("http.request.method", method.to_string());
         span.set("http.route", route);

@@ -75,10 +75,7 @@ impl Front {
         let (mut parts, body) = request.into_parts();
         parts.extensions.insert(ctx);
         let version = parts.version;
-        let traceparent = match parts.headers.contains_key(TRACEPARENT) {
-            true => traces::response_headers(None, &parts.headers).remove(TRACEPARENT),
-            false => None,
-        };
+        let traceparent = traces::traceparent(None, &parts.headers);
         let (body, leftover) = lend(body, &parts);
         let request = Request::from_parts(parts, Body::new(body));
         let mut response = match client {

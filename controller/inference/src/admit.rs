@@ -120,7 +120,7 @@ impl Inference {
         if !query.options.references.is_empty() {
             Box::pin(references::resolve(self, &mut query, &mut memory)).await?;
         }
-        let uploads = self
+        let mut uploads = self
             .read_files(
                 &served,
                 &query.caller,
@@ -308,9 +308,10 @@ impl Inference {
             reuse: reuse.filter(|_| claim.turn().is_none()),
             omitted: options.omitted,
         };
+        uploads.extend(seen.uploads);
         let record = Record {
             asked,
-            sources: &uploads | &seen.uploads,
+            sources: uploads,
             image_digests: seen.digests,
             cache_seed,
             pending,
