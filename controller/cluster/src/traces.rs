@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context as _;
 use bytes::Bytes;
 use hyper::HeaderMap;
-use hyper::header::HeaderName, HeaderValue;
+use hyper::header::{HeaderName, HeaderValue};
 use izar_admin_types::alerts::Neighbour;
 use izar_common::tasks::spawn_blocking;
 use izar_config::traces::Settings;
