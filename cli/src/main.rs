@@ -230,7 +230,8 @@ fn main() -> ExitCode {
 }
 
 fn command() -> clap::Command {
-    manual::grouped(Common::add_credentials(Arguments::command()))
+    let root = Common::add_credentials(Arguments::command());
+    manual::grouped(manual::with_examples(root))
 }
 
 fn parse(words: impl Iterator<Item = OsString>) -> Result<Arguments, clap::Error> {

@@ -1,4 +1,6 @@
-//! What describes the commands: their groups in `--help`, completion for shells, and man pages.
+//! What describes the commands: their groups and examples in `--help`, completion for shells, and man pages.
+
+mod examples;
 
 use std::path::Path;
 
@@ -8,6 +10,7 @@ use clap_complete::Shell;
 use serde_json::json;
 
 use crate::show;
+pub use examples::with_examples;
 
 /// Headings, and the commands under each.
 pub const GROUPS: [(&str, &str); 8] = [

@@ -2,6 +2,7 @@
 
 import re
 import subprocess
+import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -24,6 +25,7 @@ def blocks(folder: Path) -> Iterator[str]:
 def describe(folder: Path, command: list[str], inherited: set[Entry]) -> Iterator[str]:
     # An empty environment keeps the values of variables out of the text.
     text = subprocess.check_output([str(folder / command[0]), *command[1:], "--help"], env={}, encoding="utf-8")
+    text, _, examples = text.partition("\nExamples:\n")
     about, _, rest = text.partition("Usage: ")
     usage, *sections = re.split(r"^(\S.*):\n", rest, flags=re.MULTILINE)
     listed = [entry for body in sections[1::2] for entry in entries(body) if entry[0] not in ("help", "-h, --help")]
@@ -36,6 +38,8 @@ def describe(folder: Path, command: list[str], inherited: set[Entry]) -> Iterato
     yield ", ".join(f"[{name}](#{'-'.join([*command, name])})" for name in subcommands)
     if rows := [(f"`{name}`", meaning) for name, meaning in options if (name, meaning) not in inherited]:
         yield table(("argument", "meaning"), rows)
+    if examples:
+        yield f"```sh\n{textwrap.dedent(examples)}```"
     for name in subcommands:
         yield from describe(folder, [*command, name], inherited.union(options))
 

@@ -97,7 +97,7 @@ class Build:
         yield f"command {command}"
         for flags in re.findall(r"^  (?:(-\w), |    )(--[\w-]+)", text, re.MULTILINE):
             yield from (f"command {command} {flag}" for flag in flags if flag not in ("", "-h", "--help"))
-        section = text.partition("Usage: ")[2]
+        section = text.partition("Usage: ")[2].partition("\nExamples:")[0]
         for subcommand in re.findall(r"^  (\w[\w-]*)", section, re.MULTILINE):
             if subcommand != "help":
                 yield from self.commands(f"{command} {subcommand}")
