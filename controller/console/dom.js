@@ -1,5 +1,6 @@
 // Builds elements, and updates the page in place. Text only ever becomes text nodes, never markup.
 
+import { manualLink } from "./manual.js";
 import { t } from "./text.js";
 
 const SVG = new Set(["svg", "path", "line", "rect", "title"]);
@@ -55,13 +56,29 @@ export const button = (label, onclick, attributes) => h("button", { type: "butto
 export const field = (label, input) => h("label", null, h("span", null, label), input);
 
 /**
+ * A link to a page of the manual, or nothing if there is no manual.
+ * @param {string} label @param {string} page @param {string} [anchor] @returns {Child}
+ */
+export function help(label, page, anchor) {
+  const link = manualLink(page, anchor);
+  return link && h("a", link, label);
+}
+
+/** Makes a link of the page that a text names, such as docs/guards.md. @param {string} text @returns {Child} */
+export function linked(text) {
+  const [, before, path, page, after] = /^(.*?(?:[Ss]ee |[见阅] |\())(docs\/(?:zh-CN\/)?([a-z-]+)\.md)(.*)$/s.exec(text) ?? [];
+  const link = page && help(path, page);
+  return link ? [before, link, after] : text;
+}
+
+/**
  * A text, an error or a Message. What a translation leaves out can be unfolded.
  * @param {unknown} what @returns {HTMLElement}
  */
 export function told(what) {
   const original = what.original &&
     h("details", { class: "original" }, h("summary", null, t("Original message")), h("span", { lang: "en" }, what.original));
-  return h("span", null, what.message ?? String(what), original);
+  return h("span", null, linked(what.message ?? String(what)), original);
 }
 
 /** A form that passes its values to `submit`, and is never sent by the browser. */

@@ -2,7 +2,7 @@
 // Which guard service checks each project, with a dialog that tries one. Only a controller's settings add a service.
 
 import { SLOW_MS, change, get, list } from "./api.js";
-import { button, confirm, form, h } from "./dom.js";
+import { button, confirm, form, h, linked } from "./dom.js";
 import { choice, filled, flag, lines } from "./forms.js";
 import { Loaded, failure, inform, listing, muted, panel, preformatted, toolbar } from "./parts.js";
 import { t } from "./text.js";
@@ -50,7 +50,7 @@ export function guards(state) {
     data.show(({ services, rows }) => [
       toolbar(state, "security", services.length > 0 && button(t("Try a guard"), () => test(services))),
       services.length === 0 &&
-        h("p", { class: "muted" }, t("The controller's settings name no guard service. See docs/guards.md.")),
+        h("p", { class: "muted" }, linked(t("The controller's settings name no guard service. See docs/guards.md."))),
       listing(state, { title: t("Projects"), rows, words: (row) => [row.project, row.guard?.service] }, [
         [t("Project"), (row) => h("b", null, row.project)],
         [

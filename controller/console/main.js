@@ -2,8 +2,9 @@
 //
 // There is no build step and no library. The controller serves these files as they are.
 
-import { Refusal, addControllers, call, checkedKey, get, session } from "./api.js";
-import { button, field, form, h, patch, told } from "./dom.js";
+import { Refusal, addControllers, call, checkedKey, endpoint, get, session } from "./api.js";
+import { button, field, form, h, help, patch, told } from "./dom.js";
+import { useManual } from "./manual.js";
 import { reworded } from "./messages.js";
 import * as oidc from "./oidc.js";
 import { menu } from "./pages.js";
@@ -23,6 +24,7 @@ async function start() {
   document.documentElement.dataset.theme = localStorage.theme ?? systemTheme();
   const settings = await (await fetch("/console/settings.json")).json();
   addControllers(settings.controllers);
+  if (settings.manual) useManual(endpoint);
   const fail = (error) => signIn(settings, told(error));
   try {
     const token = settings.oidc && (await oidc.finish(settings.oidc));
@@ -48,7 +50,7 @@ function signIn(settings, reason) {
     }
   }
   document.body.replaceChildren(form({ class: "card sign-in" }, withKey,
-    h("div", { class: "row" }, logo(), preferences()),
+    h("div", { class: "row" }, logo(), help(t("Manual"), "index"), preferences()),
     settings.oidc && button(t("Sign in with your organization"), () => oidc.begin(settings.oidc).catch(show)),
     field(t("API key"), h("input", { name: "key", type: "password", required: true, autofocus: true })),
     h("button", { class: "primary" }, t("Sign in")),
@@ -75,7 +77,7 @@ async function open(settings) {
 
   function redraw() {
     document.title = `${state.site?.firing > 0 ? `(${state.site.firing}) ` : ""}${entry.title} · Izar`;
-    patch(header, head(state, caller));
+    patch(header, head(state, caller, entry.guide));
     patch(banners, site && warnings(state).map((text) => h("p", { class: "banner" }, text)));
     patch(live, page.live?.());
   }
@@ -180,7 +182,7 @@ function reword(error) {
   throw error;
 }
 
-function head(state, { name, roles, key }) {
+function head(state, { name, roles, key }, guide) {
   function signOut() {
     session.end();
     location.reload();
@@ -193,6 +195,7 @@ function head(state, { name, roles, key }) {
     h("span", { id: "source", class: "muted" }, source),
     (roles.includes("system") || roles.includes("security")) &&
       button(t("Allow changes"), state.toggleChanges, { "aria-pressed": String(state.allowsChanges) }),
+    help(t("Manual"), guide),
     preferences(),
     button(t("Sign out"), signOut, { title: name }));
 }

@@ -24,6 +24,7 @@ import { words } from "./words.js";
  * @typedef {object} Entry
  * @property {string} name In the address.
  * @property {string} title
+ * @property {string} guide Its page in the manual.
  * @property {(state: State, argument?: string) => Page} open
  * @property {Role[]} [needs] One of these roles.
  * @property {string} [operation] What a project's key needs.
@@ -35,33 +36,33 @@ const watching = (view) => (state) => ({ live: () => view(state) });
 
 /** @type {Entry[]} */
 const CLUSTER = [
-  { name: "overview", title: t("Overview"), open: watching(views.overview), unfiltered: true },
-  { name: "history", title: t("History"), open: history, unfiltered: true },
-  { name: "models", title: t("Models"), open: models },
-  { name: "routes", title: t("Routes"), open: routes },
-  { name: "agents", title: t("Agents"), open: watching(views.agents) },
-  { name: "gpus", title: t("GPUs"), open: watching(views.gpus) },
-  { name: "alerts", title: t("Alerts"), open: watching(views.alerts) },
-  { name: "requests", title: t("Requests"), open: requests },
+  { name: "overview", guide: "console", title: t("Overview"), open: watching(views.overview), unfiltered: true },
+  { name: "history", guide: "history", title: t("History"), open: history, unfiltered: true },
+  { name: "models", guide: "models", title: t("Models"), open: models },
+  { name: "routes", guide: "routes", title: t("Routes"), open: routes },
+  { name: "agents", guide: "operating", title: t("Agents"), open: watching(views.agents) },
+  { name: "gpus", guide: "gpus", title: t("GPUs"), open: watching(views.gpus) },
+  { name: "alerts", guide: "alerts", title: t("Alerts"), open: watching(views.alerts) },
+  { name: "requests", guide: "troubleshooting", title: t("Requests"), open: requests },
 ];
 
 /** @type {Entry[]} */
 const ACCESS = [
-  { name: "projects", title: t("Projects"), open: projects },
-  { name: "keys", title: t("Keys"), open: keys },
-  { name: "usage", title: t("Usage"), open: usage },
-  { name: "words", title: t("Word lists"), open: words, needs: ["security"] },
-  { name: "guards", title: t("Guards"), open: guards },
-  { name: "providers", title: t("Hosted providers"), open: providers },
-  { name: "users", title: t("End users"), open: users, needs: ["security", "audit"], unfiltered: true },
-  { name: "audit", title: t("Audit"), open: audit, needs: ["audit"], unfiltered: true },
+  { name: "projects", guide: "access", title: t("Projects"), open: projects },
+  { name: "keys", guide: "access", title: t("Keys"), open: keys },
+  { name: "usage", guide: "access", title: t("Usage"), open: usage },
+  { name: "words", guide: "filter", title: t("Word lists"), open: words, needs: ["security"] },
+  { name: "guards", guide: "guards", title: t("Guards"), open: guards },
+  { name: "providers", guide: "hosted", title: t("Hosted providers"), open: providers },
+  { name: "users", guide: "end-users", title: t("End users"), open: users, needs: ["security", "audit"], unfiltered: true },
+  { name: "audit", guide: "audit", title: t("Audit"), open: audit, needs: ["audit"], unfiltered: true },
 ];
 
 /** @type {Entry[]} */
 const PROJECT = [
-  { name: "own", title: t("My key"), open: own },
-  { name: "chat", title: t("Playground"), open: chat, operation: "chat", unfiltered: true },
-  { name: "documents", title: t("Knowledge bases"), open: documents, operation: "documents" },
+  { name: "own", guide: "api", title: t("My key"), open: own },
+  { name: "chat", guide: "console", title: t("Playground"), open: chat, operation: "chat", unfiltered: true },
+  { name: "documents", guide: "knowledge", title: t("Knowledge bases"), open: documents, operation: "documents" },
 ];
 
 /**

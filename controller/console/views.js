@@ -1,7 +1,7 @@
 // The pages that show the site. Each is a function from the state of main.js to elements.
 
 import { change } from "./api.js";
-import { button, confirm, field, h, told } from "./dom.js";
+import { button, confirm, field, h, help, linked, told } from "./dom.js";
 import { reworded } from "./messages.js";
 import { plot } from "./plot.js";
 import { date, duration, gibibytes, latency, number, pick, t, time, withUnit } from "./text.js";
@@ -36,7 +36,7 @@ export function table(title, { rows, total = rows.length }, columns, empty = t("
   return h("section", { class: "card" },
     h("div", { class: "row" }, h("h2", null, title), h("span", { class: "muted" }, note)),
     rows.length === 0
-      ? h("p", { class: "muted" }, empty)
+      ? h("p", { class: "muted" }, linked(empty))
       : h("div", { class: "scroll", tabindex: 0 }, h("table", null,
           h("thead", null, h("tr", null, shown.map(([name, , kind]) => h("th", { class: kind }, name)))),
           h("tbody", null, rows.map((row) => h("tr", { "data-about": about(row) }, cells(row)))))));
@@ -183,7 +183,7 @@ export function alerts(state) {
     ]),
     h("p", { class: "muted" }, site.receivers.length > 0
       ? t("Notifications go to {0}.", site.receivers.join(", "))
-      : t("Nobody is notified, because no receiver is configured. See docs/alerts.md.")),
+      : linked(t("Nobody is notified, because no receiver is configured. See docs/alerts.md."))),
   ];
 }
 
@@ -191,7 +191,7 @@ function alertTable(state, rows) {
   const describe = ({ rule, status, detail }) => {
     const { title, advice } = state.rules.find((known) => known.name === rule) ?? {};
     const next = status === "firing" && pick(advice)?.replaceAll("`", "");
-    const name = h("span", { class: "muted" }, rule);
+    const name = (title && help(rule, "operating", rule)) || h("span", { class: "muted" }, rule);
     return [h("b", null, pick(title)), " ", name, h("div", null, cause(detail)), h("div", { class: "muted" }, next)];
   };
   const silence = ({ rule, subject, status }) => ["firing", "pending"].includes(status) && action(state, {

@@ -471,6 +471,7 @@ export default {
   "Showing data from {0}. {1}": "当前显示的是 {0} 的数据。{1}",
   "Sign in": "登录",
   "Sign in with your organization": "使用单位账号登录",
+  "Manual": "手册",
   "Sign out": "退出登录",
   "Silence": "静默",
   "Silence {0} for {1}?": "静默 {1} 的 {0} 告警？",

@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::Context;
 use futures_util::future::LocalBoxFuture;
 use izar_admin::control::console;
+use izar_admin::control::manual::Manual;
 use izar_admin::control::oidc::Oidc;
 use izar_cluster::problems::Problems;
 use izar_cluster::traces::Traces;
@@ -91,6 +92,7 @@ impl Daemon {
             bucket,
             problems,
         };
+        let manual = Manual::load();
         let node = Node::start(&config, parts).await?;
         let requests = Requests::start(&config, &node)?;
         let server = requests.server(&config, &traces)?;
@@ -111,10 +113,15 @@ impl Daemon {
         let endpoints = listeners.endpoints(&config, node.member.endpoint.local_addr())?;
 
         let serving = Background::default();
-        let alerts = operations.alerts(receivers);
+        let alerts = operations.alerts(receivers, manual.url(&config));
         let control = operations.control(alerts.clone(), endpoints.urls());
-        let console = console::routes(&config.console, config.admin.oidc.as_ref());
-        let admin_routes = control.over_https(oidc.clone()).merge(console);
+        let console = console::routes(
+            &config.console,
+            config.admin.oidc.as_ref(),
+            manual.is_installed(),
+        );
+        let pages = console.merge(manual.routes());
+        let admin_routes = control.over_https(oidc.clone()).merge(pages);
         let https = Some((listeners.https, https_settings));
         let api = server.listen(https, listeners.plain, admin_routes, serving.end.clone());
         serving::start_admin(&config, control, admin, &serving)?;

@@ -53,6 +53,8 @@ pub struct Parts {
     pub problems: Problems,
     pub cluster: ClusterId,
     pub site: SiteId,
+    /// Where browsers find the manual, if anywhere.
+    pub manual_url: Option<String>,
 }
 
 /// The alerts of a controller.
@@ -316,6 +318,7 @@ impl Alerts {
             cluster: self.parts.cluster.clone(),
             site: self.parts.site.clone(),
             language: self.settings.language,
+            manual_url: self.parts.manual_url.clone(),
             alerts,
             now_ms: wall_ms(),
         };

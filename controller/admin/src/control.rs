@@ -34,6 +34,7 @@ mod leaks;
 pub mod level;
 mod listings;
 mod logs;
+pub mod manual;
 mod model_routes;
 mod models;
 mod objects;

@@ -95,7 +95,11 @@ impl<'a> Operations<'a> {
         })
     }
 
-    pub fn alerts(&self, receivers: Vec<Arc<alerts::Receiver>>) -> Arc<Alerts> {
+    pub fn alerts(
+        &self,
+        receivers: Vec<Arc<alerts::Receiver>>,
+        manual_url: Option<String>,
+    ) -> Arc<Alerts> {
         let config = self.parts.config;
         let parts = alerts::Parts {
             raft: self.parts.node.member.raft.clone(),
@@ -104,6 +108,7 @@ impl<'a> Operations<'a> {
             problems: self.parts.node.problems.clone(),
             cluster: config.cluster.clone(),
             site: config.site.clone(),
+            manual_url,
         };
         Alerts::new(config.alerts.clone(), receivers, parts)
     }

@@ -24,6 +24,8 @@ pub struct Notification {
     pub cluster: ClusterId,
     pub site: SiteId,
     pub language: Language,
+    /// Where browsers find the manual, if anywhere. Ends with a slash.
+    pub manual_url: Option<String>,
     /// Empty in a test.
     pub alerts: Vec<Alert>,
     /// When it was made, in Unix milliseconds.
@@ -99,6 +101,7 @@ impl Notification {
                 "detail": alert.detail,
                 "fired_at": calendar::format_time(alert.fired_ms),
                 "resolved_at": alert.resolved_ms.map(calendar::format_time),
+                "runbook_url": self.runbook_url(alert),
             })
         };
         json!({
@@ -148,10 +151,21 @@ impl Notification {
         );
         match (alert.resolved_ms, rule(alert)) {
             (Some(ms), _) => line(["Resolved: ", "恢复时间："], &calendar::format_time(ms)),
-            (None, Some(rule)) => line(["What to do: ", "处理建议："], self.pick(rule.advice)),
+            (None, Some(rule)) => {
+                line(["What to do: ", "处理建议："], self.pick(rule.advice));
+                let url = self.runbook_url(alert).unwrap_or_default();
+                line(["Runbook: ", "运维手册："], &url);
+            }
             (None, None) => {}
         }
         text
+    }
+
+    /// The alert's row in the runbook.
+    fn runbook_url(&self, alert: &Alert) -> Option<String> {
+        let manual = self.manual_url.as_ref()?;
+        let page = self.pick(["operating.html", "zh-CN/operating.html"]);
+        Some(format!("{manual}{page}#{}", rule(alert)?.name))
     }
 
     fn pick(&self, texts: [&'static str; 2]) -> &'static str {
@@ -179,6 +193,7 @@ mod tests {
             cluster: "bank".parse().unwrap(),
             site: "east".parse().unwrap(),
             language: Language::English,
+            manual_url: None,
             alerts: rules.iter().map(alert).collect(),
             now_ms: 1_798_200_001_000,
         }
@@ -195,6 +210,19 @@ mod tests {
             both.body()
                 .contains("Fired: 2026-12-25T12:00:00Z\nWhat to do: Run")
         );
+    }
+
+    #[test]
+    fn an_alert_links_to_the_runbook_only_if_the_manual_is_served() {
+        let mut busy = notification(&["IzarGpuBusy"]);
+        assert!(!busy.body().contains("Runbook"));
+        assert!(busy.json()["data"]["alerts"][0]["runbook_url"].is_null());
+
+        busy.manual_url = Some("https://c1:8443/manual/".into());
+        busy.language = Language::Chinese;
+        let url = "https://c1:8443/manual/zh-CN/operating.html#IzarGpuBusy";
+        assert!(busy.body().ends_with(&format!("运维手册：{url}\n")));
+        assert_eq!(busy.json()["data"]["alerts"][0]["runbook_url"], url);
     }
 
     #[test]

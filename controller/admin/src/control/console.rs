@@ -43,6 +43,7 @@ const FILES: &[(&str, &str)] = files![
     "history.js",
     "keys.js",
     "main.js",
+    "manual.js",
     "markdown.js",
     "messages.js",
     "models.js",
@@ -79,16 +80,21 @@ const FILES: &[(&str, &str)] = files![
 ];
 
 /// The console's routes. The settings must have been checked.
-pub fn routes(settings: &Settings, oidc: Option<&oidc::Settings>) -> Router {
+pub fn routes(settings: &Settings, oidc: Option<&oidc::Settings>, has_manual: bool) -> Router {
     let provider = oidc.map(|oidc| json!({"issuer": oidc.issuer, "client_id": oidc.audience}));
-    let for_page = json!({"controllers": settings.controllers, "oidc": provider}).to_string();
+    let for_page =
+        json!({"controllers": settings.controllers, "oidc": provider, "manual": has_manual})
+            .to_string();
     let files = FILES.iter().map(|(name, text)| (*name, Bytes::from(*text)));
     let common = headers(settings, oidc);
 
     let mut router = Router::new().route("/console/", get(Redirect::permanent("/console")));
     for (name, content) in files.chain([("settings.json", for_page.into())]) {
         let mut headers = common.clone();
-        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind(name)));
+        headers.insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static(content_type(name)),
+        );
         let path = match name {
             "index.html" => "/console".to_owned(),
             _ => format!("/console/{name}"),
@@ -98,13 +104,17 @@ pub fn routes(settings: &Settings, oidc: Option<&oidc::Settings>) -> Router {
     router
 }
 
-fn kind(name: &str) -> &'static str {
+pub(super) fn content_type(name: &str) -> &'static str {
     match name.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",
         Some("js") => "text/javascript; charset=utf-8",
         Some("svg") => "image/svg+xml",
-        _ => "application/json",
+        Some("png") => "image/png",
+        Some("jpg") => "image/jpeg",
+        Some("json") => "application/json",
+        Some("txt") => "text/plain; charset=utf-8",
+        _ => "application/octet-stream",
     }
 }
 
