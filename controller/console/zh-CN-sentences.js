@@ -153,6 +153,8 @@ export const SENTENCES = {
     "该 XML 声明了实体，Izar 不予展开。请去掉 DOCTYPE 后重新导出",
   "reading the file takes more than five minutes of processor time; split it": "解析所需的 CPU 时间超过 5 分钟，请拆分",
   "the file has more than {0}; split it": "文件内容超过上限，请拆分",
+  "{0} has the same content as {1}, which is withdrawn; reinstate that document, or remove it first":
+    "文件 {0} 与已停用的文档 {1} 内容相同；请重新启用该文档，或先将其移除",
   "the file has no text": "文件中没有文字",
   "the file has no text that can be read: {0}": "文件中没有可读取的文字",
   "{0} ({1}): {2}": "{*2}",

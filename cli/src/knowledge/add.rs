@@ -2,7 +2,6 @@
 //!
 //! A file that is there already is skipped, so an interrupted run can be repeated. A copy with another
 //! name or other attributes is added with a note, because filters and removals go by those.
-//! A copy of a withdrawn document is refused.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -116,7 +115,6 @@ impl Target<'_> {
 
         let copy = self.duplicate(&content, None).await?;
         let mut namesakes = self.similar(&list::named(&name)).await?;
-        self.refuse_withdrawn(&namesakes, &content).await?;
         namesakes.retain(|document| is_namesake(document) && document["status"] != "failed");
         let document = self.upload(&name, &content, None).await?;
         if matches!(self.options.replaces, Replaces::Namesake) {
@@ -221,7 +219,7 @@ impl Target<'_> {
         Ok(("replaced", document))
     }
 
-    /// A document with this content, other than the one that is being replaced. Fails if one is withdrawn.
+    /// A document with this content, other than the one that is being replaced.
     async fn duplicate(
         &self,
         content: &[u8],
@@ -230,21 +228,7 @@ impl Target<'_> {
         let filter = format!("&file_sha256={}", blob::hash(content));
         let mut copies = self.similar(&filter).await?;
         copies.retain(|copy| old.is_none_or(|old| old["id"] != copy["id"]));
-        self.refuse_withdrawn(&copies, content).await?;
         self.find_copy(copies, content).await
-    }
-
-    async fn refuse_withdrawn(&self, documents: &[Value], content: &[u8]) -> anyhow::Result<()> {
-        let withdrawn = documents.iter().filter(|one| one["withdrawn"] == true);
-        let withdrawn = Vec::from_iter(withdrawn.cloned());
-        if let Some(copy) = self.find_copy(withdrawn, content).await? {
-            bail!(
-                "it has the same content as {} ({}), which is withdrawn; `izar knowledge set` changes that document's attributes, and `izar knowledge reinstate` lets searches find it again",
-                printable::line(&text(&copy["filename"])),
-                text(&copy["id"])
-            );
-        }
-        Ok(())
     }
 
     /// The newest documents that pass a filter.

@@ -13,6 +13,9 @@ use crate::passage::Passage;
 /// How far the neighbours of a passage reach: 4,096 tokens of 16 bytes, with escapes and a heading.
 pub const NEIGHBOUR_BYTES: usize = 96 << 10;
 
+/// The lines of a subject are within so much text at a document's start.
+const OPENING_BYTES: usize = 12 << 10;
+
 /// The passages of a document with their vectors.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Embedded {
@@ -90,6 +93,22 @@ pub fn previous(bytes: &[u8]) -> Option<Passage> {
 pub fn next(bytes: &[u8]) -> Option<Passage> {
     let reader = serde_json::Deserializer::from_slice(bytes.strip_prefix(b",")?);
     reader.into_iter().next()?.ok()
+}
+
+/// The text of the first passages, from the start of the stored form.
+pub fn opening(bytes: &[u8]) -> String {
+    let mut text = String::new();
+    let mut at = size_of::<u32>();
+    while text.len() < OPENING_BYTES && matches!(bytes.get(at), Some(b'[' | b',')) {
+        let mut rest =
+            serde_json::Deserializer::from_slice(&bytes[at + 1..]).into_iter::<Passage>();
+        let Some(Ok(passage)) = rest.next() else {
+            break;
+        };
+        text.extend([passage.text.as_str(), "\n"]);
+        at += 1 + rest.byte_offset();
+    }
+    text
 }
 
 fn split(bytes: &[u8]) -> Option<(&[u8], &[u8])> {

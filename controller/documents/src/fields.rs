@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use crate::passage::number_around;
+use crate::excerpt::{MARK, beginning};
 
 /// The most characters of one identifying field, and of all of them.
 const FIELD_CHARS: usize = 100;
@@ -99,7 +99,7 @@ pub(crate) fn identify(
         } else if chosen.is_empty() {
             let start = beginning(whole, FIELD_CHARS, 2 * room / 3, count);
             span.end = span.start + start.len();
-            format!("{start}…")
+            format!("{start}{MARK}")
         } else {
             continue;
         };
@@ -109,28 +109,6 @@ pub(crate) fn identify(
     }
     chosen.sort_by_key(|one| one.span.start);
     chosen
-}
-
-/// The start of a text, within `chars` and `room`. It ends with a clause or a word if it can, and never
-/// within a personal number.
-pub(crate) fn beginning<'a>(
-    mut text: &'a str,
-    mut chars: usize,
-    room: usize,
-    count: &dyn Fn(&str) -> usize,
-) -> &'a str {
-    loop {
-        if let Some((limit, _)) = text.char_indices().nth(chars) {
-            let gaps = ["。", ". ", "？", "? ", "；", "; ", "，", ", ", "、", " "];
-            let late = |gap: &&str| text[..limit].rfind(gap).filter(|at| *at > 2 * limit / 3);
-            let end = gaps.iter().find_map(late).unwrap_or(limit);
-            text = &text[..number_around(text, end).start];
-        }
-        if text.is_empty() || count(text) <= room {
-            return text;
-        }
-        chars = 7 * text.chars().count() / 8;
-    }
 }
 
 /// Whether a field of this name says who or what its record is about.

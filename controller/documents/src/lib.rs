@@ -4,6 +4,7 @@
 //! - `encoding`: the text of a file in any usual encoding.
 //! - `passage`: groups paragraphs into passages that an embedding model can read.
 //! - `fields`: what identifies a record.
+//! - `excerpt`: shortens titles and fields without hiding a value from a word list.
 //! - `embedded`: the stored form of passages and their vectors.
 //! - `attribute`: the hashes by which documents are found.
 //! - `image`: the pixels of photos and scans.
@@ -22,6 +23,7 @@ pub mod audio;
 pub mod document;
 pub mod embedded;
 pub mod encoding;
+pub mod excerpt;
 mod fields;
 pub mod image;
 pub mod passage;

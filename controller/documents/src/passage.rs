@@ -9,15 +9,13 @@
 //! rerankers, but is not embedded: vectors hardly tell two case numbers apart, and it would make all passages
 //! of a document look alike.
 
+mod cuts;
 mod name;
 mod record;
 mod subject;
 
-use std::ops::Range;
-
-use izar_filter::personal_numbers;
-
 use crate::document::{Paragraph, Record};
+use crate::excerpt::number_around;
 pub use name::words as name_words;
 
 /// One or more paragraphs, or a part of one.
@@ -28,9 +26,6 @@ pub(crate) const HEADING_CHARS: usize = 120;
 
 /// No token is assumed to have more bytes. This spares counting those of very long texts.
 const TOKEN_BYTES: usize = 16;
-
-/// How far from a cut a number or an address may begin or end.
-const NUMBER_BYTES: usize = 96;
 
 /// How long passages are, in tokens.
 #[derive(Debug, Clone, Copy)]
@@ -119,9 +114,7 @@ pub fn split<E>(
     let bytes: usize = paragraphs.iter().map(|one| one.text.len()).sum();
     for section in paragraphs.chunk_by(same_section) {
         let first = &section[0];
-        let kept = first.heading.char_indices().nth_back(HEADING_CHARS - 1);
-        let start = kept.map_or(0, |(at, _)| at);
-        let heading = &first.heading[number_around(&first.heading, start).start..];
+        let heading = kept_heading(&first.heading);
         // A long heading loses its start, which is the title.
         let title = first.heading.split(" > ").next();
         let window = Window {
@@ -159,6 +152,14 @@ pub fn split<E>(
         })?;
     }
     Ok(())
+}
+
+/// The end of long headings. Only its length shows that it was cut.
+fn kept_heading(heading: &str) -> &str {
+    match heading.char_indices().nth_back(HEADING_CHARS - 1) {
+        Some((start, _)) => &heading[number_around(heading, start).start..],
+        None => heading,
+    }
 }
 
 /// `take` gets what each passage repeats of its record, and its own text, which may be empty.
@@ -235,18 +236,6 @@ fn word_end(text: &str, middle: usize) -> usize {
     sides
         .find(|at| (1..text.len()).contains(at))
         .unwrap_or(middle)
-}
-
-/// The personal number that a cut would split, or else the empty range at the cut.
-pub(crate) fn number_around(text: &str, cut: usize) -> Range<usize> {
-    let start = text.floor_char_boundary(cut.saturating_sub(NUMBER_BYTES));
-    let found = personal_numbers(&text[start..text.floor_char_boundary(cut + NUMBER_BYTES)]);
-    let mut spans = found
-        .into_iter()
-        .map(|(_, span)| start + span.start..start + span.end);
-    spans
-        .find(|span| span.start < cut && cut < span.end)
-        .unwrap_or(cut..cut)
 }
 
 /// Where sentences end, except for the last one. The point in `2.5 mg` ends none.

@@ -30,7 +30,7 @@ pub use labels::Labels;
 pub use list::{LIST_BYTES, List, Mistakes};
 pub use numbers::{NumberKind, personal_numbers};
 pub use pseudonyms::{Pseudonyms, Restorer};
-pub use screen::{Disguise, Screen, complete_passage};
+pub use screen::{Disguise, Screen, complete_passage, trim_cut_end, trim_cut_start};
 
 /// What happens to a text that contains a term.
 #[derive(

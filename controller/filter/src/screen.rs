@@ -21,7 +21,7 @@ use std::sync::Arc;
 use super::numbers::{Number, Scanner};
 use super::terms::Terms;
 use super::{Findings, List, Side, Syntax, Verdict, escape};
-pub use cuts::complete_passage;
+pub use cuts::{complete_passage, trim_cut_end, trim_cut_start};
 pub use disguise::Disguise;
 use prompt::extent;
 use reading::{Escapes, Letter, Reading};

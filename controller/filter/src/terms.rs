@@ -1,6 +1,8 @@
 //! The terms that apply to one side: an automaton finds them, and a sorted list tells which
 //! beginnings can still become one.
 
+use std::sync::OnceLock;
+
 use daachorse::CharwiseDoubleArrayAhoCorasick;
 
 use super::Verdict;
@@ -18,6 +20,16 @@ pub struct Terms {
     sorted: Vec<Term>,
     /// Each pattern's value is the range of `sorted` that has its letters.
     automaton: CharwiseDoubleArrayAhoCorasick<(u32, u32)>,
+    /// The places of the hidden terms in `sorted`, ordered by their last letters. Few lists ever need it.
+    by_ending: OnceLock<Vec<usize>>,
+}
+
+impl Term {
+    /// Whether anybody is kept from reading it.
+    pub fn is_hidden(&self) -> bool {
+        self.rule
+            .is_some_and(|(verdict, _)| verdict != Verdict::Flag)
+    }
 }
 
 impl Terms {
@@ -36,7 +48,11 @@ impl Terms {
         let limited = "the patterns differ, and a list is far below the automaton's limits";
         let mut automaton = CharwiseDoubleArrayAhoCorasick::with_values(patterns).expect(limited);
         automaton.cache_depths().expect(limited);
-        Some(Self { sorted, automaton })
+        Some(Self {
+            sorted,
+            automaton,
+            by_ending: OnceLock::new(),
+        })
     }
 
     /// Shows `found` each term with the place of its first letter. Returns the most letters at the end
@@ -70,6 +86,21 @@ impl Terms {
             }
         }
         stepper.depth().expect("the depths are cached") as usize
+    }
+
+    /// Whether a longer, hidden term ends with these letters.
+    pub fn has_ending(&self, letters: &[char]) -> bool {
+        let backwards = |place: usize| self.sorted[place].letters.iter().rev();
+        let places = self.by_ending.get_or_init(|| {
+            let mut places = Vec::from_iter(0..self.sorted.len());
+            places.retain(|place| self.sorted[*place].is_hidden());
+            places.sort_unstable_by(|a, b| backwards(*a).cmp(backwards(*b)));
+            places
+        });
+        let next = places.partition_point(|place| backwards(*place).le(letters.iter().rev()));
+        places
+            .get(next)
+            .is_some_and(|place| self.sorted[*place].letters.ends_with(letters))
     }
 
     /// The terms that begin with these letters, or consist of them.

@@ -1,7 +1,7 @@
 //! Turns the blocks that every format is read into, into paragraphs with their headings and pages.
 
 use super::{Error, Paragraph, Record, TEXT_BYTES, script};
-use crate::passage;
+use crate::{excerpt, passage};
 
 /// A longer "heading" is a paragraph in a heading's style. Passages would keep only its end.
 pub(super) const HEADING_CHARS: usize = 100;
@@ -49,6 +49,13 @@ pub(super) fn flatten(blocks: &[Block]) -> String {
     });
     let words: Vec<_> = texts.flat_map(|text| text.split_whitespace()).collect();
     words.join(" ")
+}
+
+/// The start of a title that is too long for a heading.
+pub(super) fn shortened(title: &str) -> Option<String> {
+    let (end, _) = title.char_indices().nth(HEADING_CHARS - 1)?;
+    let space = title[..end].rfind(' ').filter(|at| *at > end / 2);
+    Some(excerpt::until(title, space.unwrap_or(end)))
 }
 
 impl Outline {

@@ -1,5 +1,6 @@
 //! Documents that are written here, and what must be read from them.
 
+mod cuts;
 mod exports;
 mod headings;
 mod mail;

@@ -6,6 +6,7 @@
 use std::ops::Range;
 
 use super::cut;
+use crate::excerpt::{MARK, beginning};
 use crate::fields::{self, IDENTITY_CHARS, Identifier};
 
 /// The tokens of `: …` after a name.
@@ -61,9 +62,9 @@ pub(super) fn split<E>(
 
 impl Identity {
     fn new(path: &str, text: &str, room: usize, count: &dyn Fn(&str) -> usize) -> Self {
-        let path = match fields::beginning(path, 2 * IDENTITY_CHARS, 3 * room / 4, count) {
+        let path = match beginning(path, 2 * IDENTITY_CHARS, 3 * room / 4, count) {
             start if start == path => path.to_owned(),
-            start => format!("{start}… > "),
+            start => format!("{start}{MARK} > "),
         };
         // The first items of a plain list say nothing about the others.
         let is_list = !path.is_empty() && fields::of(text).all(|field| field.name.is_empty());

@@ -2,7 +2,7 @@
 //! `Case number: 4701`. They tell documents of one template apart.
 //!
 //! The first entry of a collection looks the same, but must not be attached to the other entries. So a line
-//! does not count if others like it follow. Lines are never cut, so that a word list finds its terms in them.
+//! does not count if others like it follow. Lines are never cut.
 
 use std::ops::Range;
 
@@ -114,16 +114,7 @@ pub(super) fn find(paragraphs: &[Paragraph]) -> Vec<&str> {
             found.push((kind, at + 1, line.text));
         }
     }
-    let is_list = found
-        .iter()
-        .filter(|(kind, ..)| *kind == Kind::Title)
-        .count()
-        > TITLE_LINES;
-    found.retain(|(kind, _, text)| match kind {
-        Kind::Identifier => true,
-        Kind::Title => has_code(text) || !(is_collection || is_list),
-        _ => has_code(text) || !is_collection,
-    });
+    drop_entries(&mut found, is_collection);
 
     // Converters give a title the same level as its sections.
     let is_only_code = || headings().all(|one| one.starts_with(first_heading) || !has_code(one));
@@ -155,6 +146,17 @@ pub(super) fn identifiers(subject: &[&str], text: &str) -> Vec<Range<usize>> {
         .filter(identifies)
         .map(span)
         .collect()
+}
+
+/// Drops the lines that may belong to a list, or to the first entry of a collection.
+fn drop_entries(found: &mut Vec<(Kind, usize, &str)>, is_collection: bool) {
+    let titles = found.iter().filter(|(kind, ..)| *kind == Kind::Title);
+    let is_list = titles.count() > TITLE_LINES;
+    found.retain(|(kind, _, text)| match kind {
+        Kind::Identifier => true,
+        Kind::Title => has_code(text) || !(is_collection || is_list),
+        _ => has_code(text) || !is_collection,
+    });
 }
 
 /// Keeps the best lines that fit. Each comes with its place.

@@ -1,13 +1,15 @@
 //! Completes the terms and numbers that a cut between two passages has split, so that a list finds them.
 //!
 //! Stored passages say neither how much they overlap, nor whether a space stood between them. So each
-//! possible seam is tried.
+//! possible seam is tried. Where the other side of a cut is not stored, whatever may be a part of a term is removed.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use super::prompt::extent;
+use super::reading::{Escapes, Reading};
 use super::{Mode, Screen};
+use crate::terms::Terms;
 use crate::{Findings, List, Side, Syntax};
 
 /// How much is read on each side of a cut: the longest term, in Chinese.
@@ -29,6 +31,54 @@ pub fn complete_passage(list: &Arc<List>, previous: &str, text: &str, next: &str
         (!is_value(list, start)).then(|| [glue, end].concat())
     });
     start.unwrap_or_default() + text + &end.unwrap_or_default()
+}
+
+/// Removes what may be the beginning of a term from a text whose end was cut off. Whole values stay whole.
+pub fn trim_cut_end<'a>(list: &Arc<List>, text: &'a str) -> &'a str {
+    let start = text.ceil_char_boundary(text.len().saturating_sub(2 * CONTEXT_BYTES));
+    let tail = &text[start..];
+    let beginnings = readings(list, tail).filter_map(|(terms, reading)| {
+        let depth = reading.search(terms, |_, _| {});
+        let open = reading.first_open(terms, depth, 0..tail.len(), |last, term| {
+            last.is_none() && term.is_hidden()
+        });
+        (open < reading.read).then_some(open)
+    });
+    let Some(mut cut) = beginnings.min() else {
+        return text;
+    };
+    let values = values(list, tail);
+    while let Some(value) = values.iter().find(|one| one.start < cut && cut < one.end) {
+        cut = value.end;
+    }
+    &text[..start + cut]
+}
+
+/// The same for the rest of a term, in a text whose start was cut off.
+pub fn trim_cut_start<'a>(list: &Arc<List>, text: &'a str) -> &'a str {
+    let head = &text[..text.floor_char_boundary(2 * CONTEXT_BYTES)];
+    let ends = readings(list, head).filter_map(|(terms, reading)| reading.after_ending(terms));
+    let Some(mut cut) = ends.max() else {
+        return text;
+    };
+    let values = values(list, head);
+    while let Some(value) = values.iter().find(|one| one.start < cut && cut < one.end) {
+        cut = value.start;
+    }
+    &text[cut..]
+}
+
+/// The terms of each side, with a text as it is written and decoded.
+fn readings<'a>(list: &'a List, text: &'a str) -> impl Iterator<Item = (&'a Terms, Reading)> {
+    let sides = [Side::Input, Side::Output].into_iter();
+    let terms = sides.filter_map(move |side| list.wanted(side)?.terms.as_ref());
+    terms.flat_map(move |terms| {
+        [Escapes::None, Escapes::All].map(|escapes| {
+            let mut reading = Reading::default();
+            reading.push(text, escapes, false);
+            (terms, reading)
+        })
+    })
 }
 
 /// How many bytes `second` may repeat of the end of `first`.

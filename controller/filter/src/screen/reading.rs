@@ -112,6 +112,16 @@ impl Reading {
         self.read.min(within.end)
     }
 
+    /// The position after the most letters at the start that may be the rest of a hidden term.
+    pub fn after_ending(&self, terms: &Terms) -> Option<usize> {
+        let folded = Vec::from_iter(self.letters.iter().map(|letter| letter.folded));
+        let count = (1..=folded.len()).rfind(|count| {
+            self.letters.get(*count).is_none_or(|next| !next.is_joined)
+                && terms.has_ending(&folded[..*count])
+        })?;
+        Some(self.letters[count - 1].range().end)
+    }
+
     /// Drops the letters before a position.
     pub fn forget(&mut self, until: usize) {
         let count = self.letters.partition_point(|letter| letter.from < until);

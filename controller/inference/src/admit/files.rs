@@ -11,7 +11,7 @@ use izar_common::chat::Message;
 use izar_common::id::ItemId;
 use izar_common::image::{Attachment, Source};
 use izar_documents::document::{Content, Format, Scans};
-use izar_documents::{encoding, image, reader};
+use izar_documents::{encoding, excerpt, image, reader};
 use izar_state::items::Kind;
 
 use super::images;
@@ -194,7 +194,7 @@ impl Reader<'_> {
         let mut reserve = |bytes| memory.reserve(bytes).map_err(Error::from);
         let content =
             reader::document(&file.name, Scans::List, &file.content, &mut reserve).await?;
-        let mut text = text_of(&content)?;
+        let mut text = self.trim_cuts(text_of(&content)?).await?;
         if content.scans.len() > images::LIMIT {
             let (pages, most) = (content.scans.len(), images::LIMIT);
             return Err(unreadable(format!(
@@ -238,6 +238,19 @@ impl Reader<'_> {
         scans.push(Part::Text(END.to_owned()));
         Ok(scans)
     }
+
+    /// The readers shorten long titles, and the word list would not find a part of a term.
+    async fn trim_cuts(self, text: String) -> Result<String, Error> {
+        let Some(list) = self.inference.word_list(&self.caller.project.id).await? else {
+            return Ok(text);
+        };
+        let trim = move || excerpt::trim(&list, &text);
+        let budget = &self.inference.budget;
+        let trimmed = budget.compute(&self.caller.key.id, None, trim).await?;
+        trimmed.ok_or_else(|| Error::Failed {
+            reason: "checking the file failed".to_owned(),
+        })
+    }
 }
 
 /// A file's text between the markers that DeepSeek recommends for uploads.
@@ -248,7 +261,7 @@ pub fn framed(name: &str, text: &str) -> String {
 fn heading(name: &str) -> String {
     match name.replace(char::is_control, " ").trim() {
         "" => "[file content begin]\n".to_owned(),
-        name => format!("[file name]: {name:.200}\n[file content begin]\n"),
+        name => format!("[file name]: {name}\n[file content begin]\n"),
     }
 }
 

@@ -13,7 +13,6 @@ use izar_inference::models::Served;
 use izar_inference::output::Source;
 use izar_search::{Filter, Found, Hit, Index, Query};
 use izar_state::State;
-use izar_state::filter::complete_passage;
 use izar_state::items::{Item, PART_BYTES};
 
 use super::indexes::{Stale, unavailable};
@@ -176,8 +175,7 @@ impl Lookup<'_> {
         })
     }
 
-    /// Reads a passage. If a cut has split a value of the project's word list, it gets the other part too,
-    /// because the list would find neither.
+    /// Reads a passage, and mends its cuts if the project has a word list.
     async fn passage(
         &self,
         item: &Item,
@@ -190,26 +188,22 @@ impl Lookup<'_> {
         let start = span.start.saturating_sub(NEIGHBOUR_BYTES);
         let end = (item.bytes as usize).clamp(span.end, span.end + NEIGHBOUR_BYTES);
         let bytes = self.read(item, start..end, last_part).await?;
+        let own = span.start - start..span.end - start;
+        let mut passage = embedded::passage(&bytes[own.clone()]).map_err(failed)?;
+        let opening = match passage.subject.as_deref() {
+            None | Some("") => Vec::new(),
+            Some(_) => {
+                self.read(item, 0..end.min(NEIGHBOUR_BYTES), last_part)
+                    .await?
+            }
+        };
         self.compute(move || {
-            let (before, rest) = bytes.split_at(span.start - start);
-            let (own, after) = rest.split_at(span.len());
-            let mut passage = embedded::passage(own).map_err(failed)?;
-            let [previous, next] =
-                [embedded::previous(before), embedded::next(after)].map(|other| {
-                    let same_section = other.filter(|other| other.heading == passage.heading);
-                    same_section.unwrap_or_default()
-                });
-            let (lead, own) = passage.lead_and_text();
-            let own = complete_passage(
-                &list,
-                previous.lead_and_text().1,
-                own,
-                next.lead_and_text().1,
-            );
-            passage.text = [lead, &own].concat();
-            Ok(passage)
+            let previous = embedded::previous(&bytes[..own.start]);
+            let next = embedded::next(&bytes[own.end..]);
+            passage.mend_cuts(&list, [previous, next], &embedded::opening(&opening));
+            passage
         })
-        .await?
+        .await
     }
 
     /// Reads a range of an item's content, which may lie in several parts.

@@ -199,6 +199,7 @@ pub async fn add(
 ) -> Result<Vec<Item>, Error> {
     for one in &checked {
         check_in_store(handles, store, one).await?;
+        refuse_withdrawn(handles, store, one).await?;
     }
 
     let edition = readings::edition_in(&handles.knowledge, store).await?;
@@ -248,7 +249,11 @@ async fn try_add(
             handles.items.put_if(expected, item, &label).await?
         }
     };
-    if withdrawals::is_withdrawn(knowledge, &old) && is_copy(handles, store, one)? {
+    // A copy corrects nothing but a name or a lifetime.
+    if let Some(old) = one.replaces
+        && let file = handles.items.find(&store.project, one.file, |_| true)?
+        && withdrawals::is_withdrawn_copy(knowledge, store, old, &file).await?
+    {
         withdrawals::set(knowledge, caller, std::slice::from_ref(&document), true).await?;
     }
     for old in &old {
@@ -257,14 +262,27 @@ async fn try_add(
     Ok(document)
 }
 
-/// Whether a file has the content of the one that it replaces, and so corrects nothing but a name or a lifetime.
-fn is_copy(handles: &Handles, store: &Item, one: &Checked) -> Result<bool, Error> {
-    let find = |id| handles.items.find(&store.project, id, |_| true);
-    Ok(match one.replaces {
-        // A file's kind has its digest.
-        Some(old) => find(old)?.kind == find(one.file)?.kind,
-        None => false,
-    })
+/// Refuses a new copy of a withdrawn document, which searches would find. One that replaces it stays withdrawn.
+async fn refuse_withdrawn(handles: &Handles, store: &Item, one: &Checked) -> Result<(), Error> {
+    if existing(handles, store, one.file).is_some() {
+        return Ok(());
+    }
+    let file = handles.items.find(&store.project, one.file, |_| true)?;
+    let name = &one.label.filename;
+    let mut copies =
+        withdrawals::copies(&handles.knowledge, &handles.tags, store, &file, name).await?;
+    if one.replaces.is_some_and(|old| copies.contains(&old)) {
+        return Ok(());
+    }
+    copies.retain(|copy| existing(handles, store, *copy).is_some());
+    let Some(copy) = copies.first() else {
+        return Ok(());
+    };
+    let message = format!(
+        "{FILE}{} has the same content as {FILE}{copy}, which is withdrawn; reinstate that document, or remove it first",
+        one.file
+    );
+    Err(Error::invalid("file_id", message))
 }
 
 /// Refuses what contradicts the documents that the store has.

@@ -2,7 +2,7 @@
 //! each attachment is the heading of its text.
 
 use crate::document::gaps::{Gap, Gaps};
-use crate::document::outline::Block;
+use crate::document::outline::{Block, shortened};
 use crate::document::{Error, Format, Paragraph, TEXT_BYTES, nested, paragraphs};
 use crate::encoding;
 
@@ -11,9 +11,6 @@ const PICTURE_BYTES: usize = 8 << 10;
 
 /// The most attachments of one email that are read.
 const ATTACHMENTS: usize = 200;
-
-/// Subjects and names are cut to fit a heading.
-const TITLE_CHARS: usize = 100;
 
 #[derive(Default)]
 pub(super) struct Letter {
@@ -71,9 +68,10 @@ impl Letter {
             "" if has_heading => "(no subject)",
             subject => subject,
         };
-        let title = shorten(subject);
+        let short = shortened(subject);
+        let title = short.as_deref().unwrap_or(subject);
         let mut opening = Vec::new();
-        if title != subject {
+        if short.is_some() {
             opening.push(Block::Text(subject.to_owned()));
         }
         opening.push(Block::Text(self.details.join("; ")));
@@ -83,7 +81,8 @@ impl Letter {
 
         for (name, text) in self.attachments {
             let name = if name.is_empty() { "attachment" } else { &name };
-            nested::below(&[title, shorten(name)], text, blocks);
+            let short = shortened(name);
+            nested::below(&[title, short.as_deref().unwrap_or(name)], text, blocks);
         }
         Ok(())
     }
@@ -115,9 +114,4 @@ pub(super) fn decode(bytes: &[u8], label: Option<&str>, gaps: &mut Gaps) -> Stri
     };
     gaps.add(Gap::Undecodable, decoded.undecodable);
     decoded.text
-}
-
-fn shorten(title: &str) -> &str {
-    let end = title.char_indices().nth(TITLE_CHARS);
-    end.map_or(title, |(end, _)| &title[..end])
 }

@@ -12,8 +12,9 @@ use super::{below, caption, headings};
 use crate::document::Error;
 use crate::document::gaps::Gaps;
 use crate::document::headings::{has_number, is_chapter};
-use crate::document::outline::{Block, HEADING_CHARS};
+use crate::document::outline::{Block, shortened};
 use crate::document::table::{self, Context, Table};
+use crate::excerpt;
 
 /// The share of a page, at its top and at its bottom, that running titles are in.
 pub(super) const MARGIN: f64 = 0.085;
@@ -254,19 +255,9 @@ impl Page {
             &mut self.parts[last].piece.text,
             &mut next.parts[first].piece.text,
         );
-        let earliest = start
-            .char_indices()
-            .nth_back(SENTENCE_CHARS)
-            .map_or(0, |(at, _)| at);
-        let latest = rest
-            .char_indices()
-            .nth(SENTENCE_CHARS)
-            .map_or(rest.len(), |(at, _)| at);
-        let from = sentence_ends(start).last().unwrap_or(0).max(earliest);
-        let to = sentence_ends(rest).next().unwrap_or(rest.len()).min(latest);
-        let mut whole = start[from..].trim_start().to_owned();
+        let mut whole = last_sentence(start);
         spans::append(&mut whole, rest);
-        spans::append(start, &rest[..to]);
+        spans::append(start, &first_sentence(rest));
         *rest = whole;
     }
 }
@@ -347,23 +338,40 @@ fn continue_tables(pages: &mut [Page]) -> Vec<Place> {
     continued
 }
 
-/// Where sentences end. The point in `2.5 mg` ends none.
+fn first_sentence(text: &str) -> String {
+    let sentence = &text[..sentence_ends(text).next().unwrap_or(text.len())];
+    match sentence.char_indices().nth(SENTENCE_CHARS) {
+        Some((end, _)) => excerpt::until(sentence, end),
+        None => sentence.to_owned(),
+    }
+}
+
+fn last_sentence(text: &str) -> String {
+    let sentence = text[sentence_ends(text).last().unwrap_or(0)..].trim_start();
+    match sentence.char_indices().nth_back(SENTENCE_CHARS) {
+        Some((start @ 1.., _)) => excerpt::since(sentence, start),
+        _ => sentence.to_owned(),
+    }
+}
+
+/// Where sentences end. The points in `2.5 mg` and `Dr. J. Lee` end none.
 fn sentence_ends(text: &str) -> impl Iterator<Item = usize> {
     let stops = text.match_indices(['.', '!', '?', '。', '！', '？']);
     let ends = stops.map(|(at, stop)| (at + stop.len(), stop.is_ascii()));
     let is_end = |(end, is_ascii): &(usize, bool)| {
         let mut next = text[*end..].chars();
-        !is_ascii
-            || (next.next().is_none_or(|c| c == ' ') && next.next().is_none_or(char::is_uppercase))
+        let is_abbreviation = || {
+            let word = text[..*end].rsplit(' ').next().unwrap_or("");
+            word.len() <= "Prof.".len() && word.starts_with(char::is_uppercase)
+        };
+        match next.next() {
+            Some(gap) if *is_ascii => {
+                gap == ' ' && next.next().is_none_or(char::is_uppercase) && !is_abbreviation()
+            }
+            _ => true,
+        }
     };
     ends.filter(is_end).map(|(end, _)| end)
-}
-
-/// The start of a title that is too long for a heading.
-fn shortened(title: &str) -> Option<String> {
-    let (end, _) = title.char_indices().nth(HEADING_CHARS - 1)?;
-    let space = title[..end].rfind(' ').filter(|at| *at > end / 2);
-    Some(format!("{}…", &title[..space.unwrap_or(end)]))
 }
 
 /// Such as "Page 2 of 9" or "续表".
@@ -376,4 +384,27 @@ pub(super) fn is_page_note(text: &str) -> bool {
     words.all(|word| matches!(word, "" | "page" | "of" | "continued"))
         || text.starts_with("续表")
         || text == "续上表"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sentence_that_two_pages_share_is_cut_with_a_mark_and_outside_names_and_numbers() {
+        assert_eq!(
+            first_sentence("by Ann B. Lee today. Next"),
+            "by Ann B. Lee today."
+        );
+        assert_eq!(last_sentence("It is over. Dr. Lee has"), "Dr. Lee has");
+        let long = "文".repeat(SENTENCE_CHARS - 5);
+        assert_eq!(
+            first_sentence(&format!("{long}13800138000")),
+            format!("{long}…")
+        );
+        assert_eq!(
+            last_sentence(&format!("13800138000{long}")),
+            format!("…{long}")
+        );
+    }
 }

@@ -11,7 +11,7 @@ fn count(text: &str) -> usize {
     text.chars().filter(|c| !c.is_whitespace()).count()
 }
 
-fn passages(format: Format, file: &[u8], tokens: usize) -> Vec<Passage> {
+pub(super) fn passages(format: Format, file: &[u8], tokens: usize) -> Vec<Passage> {
     let paragraphs = read(format, Scans::Omit, file).unwrap().paragraphs;
     let size = Size {
         tokens,
