@@ -119,10 +119,12 @@ fn an_available_project_is_served_without_a_quorum_and_recorded_later() {
         Ok(())
     });
     // On a slow machine, the quorum is missing for long enough to be logged.
-    // On a busy machine, the quorum is missing long enough for the date to be in doubt.
+    // On a busy machine, the quorum is missing long enough for the date to be in doubt, and for
+    // the agent to end its sessions with the stopped controllers, which notice that when they continue.
     cluster.finish(&[
         "no leader; the cluster cannot commit changes",
         "a clock cannot be trusted",
+        "it ended the session",
     ]);
 }
 

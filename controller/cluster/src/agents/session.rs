@@ -224,7 +224,8 @@ async fn watch(
                 let before = heard.load(Relaxed);
                 tokio::time::sleep(SIGN_OF_LIFE).await;
                 if heard.load(Relaxed) == before {
-                    return "its process died";
+                    // An agent also drops its tripwire if this controller was silent for too long.
+                    return "its process died or it ended the session";
                 }
             }
         }
