@@ -9,16 +9,25 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// busy.
 pub const SOON: Duration = Duration::from_secs(30);
 
+/// The runnable threads for each core that the limits allow for.
+const USUAL_LOAD: f64 = 4.0;
+/// A story that hangs must still end.
+const MAX_SLOWDOWN: u32 = 6;
+
 /// Calls `look` until it succeeds, and returns the result. Panics with the last error when `limit`
-/// has passed.
+/// has passed. Limits of [`SOON`] and more grow with the [`slowdown`].
 pub fn until<T>(what: &str, limit: Duration, mut look: impl FnMut() -> anyhow::Result<T>) -> T {
     let begin = Instant::now();
+    let mut stretched = limit;
     loop {
+        if limit >= SOON {
+            stretched = stretched.max(limit * slowdown());
+        }
         let check = Instant::now();
         match look() {
             Ok(found) => return found,
-            Err(reason) if begin.elapsed() > limit => {
-                panic!("waited {limit:?} for {what}: {reason:#}")
+            Err(reason) if begin.elapsed() > stretched => {
+                panic!("waited {stretched:?} for {what}: {reason:#}")
             }
             Err(_) => std::thread::sleep((2 * check.elapsed()).clamp(PAUSE, 10 * PAUSE)),
         }
@@ -34,6 +43,16 @@ pub fn until_true(what: &str, limit: Duration, mut look: impl FnMut() -> bool) {
             anyhow::bail!("not yet")
         }
     });
+}
+
+/// How many times longer than usual work takes now: 1 unless the machine is overloaded. A story that
+/// must act in the middle of an answer slows its model by this factor.
+pub fn slowdown() -> u32 {
+    let averages = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    let last_minute = averages.split(' ').next().unwrap_or_default();
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let load = last_minute.parse::<f64>().unwrap_or(0.0) / cores as f64;
+    ((load / USUAL_LOAD).round() as u32).clamp(1, MAX_SLOWDOWN)
 }
 
 #[cfg(test)]

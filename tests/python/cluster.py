@@ -16,11 +16,23 @@ from izar_client import APIError, Client, sign
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 IZAR = os.environ.get("IZAR", ROOT / "target/debug/izar")
 HELLO = {"model": "echo", "prompt": "hello", "max_tokens": 4}
+# The runnable threads for each core that the limits allow for.
+USUAL_LOAD = 4
+# A test that hangs must still end.
+MAX_SLOWDOWN = 6
+SOON_S = 60
 
 
-def until(condition, seconds=60):
-    """Waits until `condition` returns something true."""
-    limit = time.monotonic() + seconds
+def slowdown() -> int:
+    """How many times longer than usual work takes now: 1 unless the machine is overloaded."""
+    load = os.getloadavg()[0] / len(os.sched_getaffinity(0))
+    return min(max(round(load / USUAL_LOAD), 1), MAX_SLOWDOWN)
+
+
+def until(condition, seconds=SOON_S):
+    """Waits until `condition` returns something true. Limits of `SOON_S` and more grow with the `slowdown`."""
+    start = time.monotonic()
+    limit = seconds
     while True:
         began = time.monotonic()
         try:
@@ -29,7 +41,9 @@ def until(condition, seconds=60):
                 return seen
         except (APIError, httpx.TransportError, subprocess.CalledProcessError) as error:
             seen = error
-        assert time.monotonic() < limit, f"still {seen!r} after {seconds} s"
+        if seconds >= SOON_S:
+            limit = max(limit, seconds * slowdown())
+        assert time.monotonic() < start + limit, f"still {seen!r} after {limit} s"
         time.sleep(min(max(2 * (time.monotonic() - began), 0.05), 0.2))
 
 
@@ -66,7 +80,7 @@ class Cluster(unittest.TestCase):
     @classmethod
     def stop(cls):
         cls.dev.send_signal(signal.SIGINT)
-        cls.dev.wait(60)
+        cls.dev.wait(SOON_S * slowdown())
 
     @classmethod
     def config(cls, at):

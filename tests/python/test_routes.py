@@ -250,7 +250,7 @@ class Routes(Asking, Cluster):
 
 
 class Scaling(Loaded):
-    OPTIONS = "--echo-next-ms 50 --controllers 3 --agents 2 --replicas 1 --max-batch 4"
+    OPTIONS = "--echo-next-ms 200 --controllers 3 --agents 2 --replicas 1 --max-batch 4"
 
     def test_replicas_follow_a_load_that_triples_and_falls(self):
         self.change("models deploy echo --replicas 1 --max-replicas 3 --scale-up-after 2s --wait")

@@ -4,7 +4,7 @@ import contextlib
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-from cluster import Cluster, until
+from cluster import Cluster, slowdown, until
 from sites import A, B, Sites
 
 
@@ -21,12 +21,12 @@ class Loaded(Cluster):
     def streams(self, count, at):
         """Keeps `count` streams open during a block, and yields the finished answers. Each must be whole."""
         client, stop, answers = self.openai(at=at), threading.Event(), []
+        # Few and slow tokens: only a request that spends its time in a worker counts as load.
+        request = {"model": "echo", "prompt": "hello", "max_tokens": 6 * slowdown(), "temperature": 0}
 
         def ask():
             while not stop.is_set():
-                chunks = list(
-                    client.completions.create(model="echo", prompt="hello", max_tokens=20, temperature=0, stream=True)
-                )
+                chunks = list(client.completions.create(**request, stream=True))
                 self.assertEqual(chunks[-1].choices[0].finish_reason, "length")
                 answers.append("".join(chunk.choices[0].text for chunk in chunks))
 
@@ -61,7 +61,7 @@ class Bounds(Cluster):
 
 
 class ScalingAtTwoSites(Loaded, Sites):
-    OPTIONS = "--echo-next-ms 50 --sites 2 --max-batch 2"
+    OPTIONS = "--echo-next-ms 200 --sites 2 --max-batch 2"
 
     def test_each_site_follows_its_own_load_and_gives_room_back(self):
         # An agent has room for two such workers.

@@ -27,6 +27,9 @@ def write_model(folder):
 class Spread(Cluster):
     OPTIONS = "--controllers 1 --agents 2"
 
+    def ready_replicas(self, name):
+        return next(one["ready"] for one in self.izar("models list")["deployments"] if one["name"] == name)
+
     def test_an_agent_passes_on_encrypted_weights(self):
         self.izar(f"models import {write_model(self.folder)} --name large --encrypt")
         self.serve("large", "large", "--replicas 1 --cache-mib 8")
@@ -35,9 +38,8 @@ class Spread(Cluster):
         hashes.with_suffix("").write_bytes(b"")
 
         self.izar("models deploy large --name large --replicas 2 --cache-mib 8")
-        until(
-            lambda: any(one["name"] == "large" and one["ready"] == 2 for one in self.izar("models list")["deployments"])
-        )
+        # Transfers have a low priority, and get a tenth of the usual share of a busy processor.
+        until(lambda: self.ready_replicas("large") == 2, 600)
         for agent in ("a1", "a2"):
             stored = (self.folder / f"cluster/{agent}/data/blobs/{hashes.stem}").read_bytes()
             self.assertEqual(hashlib.sha256(stored).hexdigest(), hashes.stem)

@@ -4,7 +4,7 @@
 use izar_tests::client::{Client, Response};
 use izar_tests::cluster::Options;
 use izar_tests::process;
-use izar_tests::waiting::{SOON, until};
+use izar_tests::waiting::{SOON, slowdown, until};
 use serde_json::{Value, json};
 
 /// Enough for two seconds.
@@ -51,7 +51,7 @@ fn same(one: &Response, two: &Response) {
 fn a_repeated_request_has_one_answer_and_one_record_whatever_dies() {
     let _machine = izar_tests::shared();
     let cluster = Options::echo(3, 2).start();
-    cluster.deploy_echo("slow", 2, 50, 50);
+    cluster.deploy_echo("slow", 2, 50, 50 * u64::from(slowdown()));
     cluster.wait_serving(3, "slow", 2);
     let clients = cluster.clients();
     let (one, two) = (&clients[0].1, &clients[1].1);

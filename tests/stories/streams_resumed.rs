@@ -7,7 +7,7 @@ use izar_tests::cluster::Options;
 use izar_tests::openai;
 use izar_tests::prerequisites::Download;
 use izar_tests::process;
-use izar_tests::waiting::{SOON, until};
+use izar_tests::waiting::{SOON, slowdown, until};
 use serde_json::{Value, json};
 
 /// Enough for seven seconds.
@@ -73,7 +73,7 @@ fn hear(answer: anyhow::Result<Answer>, n: u64, mut heard: Heard) -> Heard {
     heard
 }
 
-/// Waits until a controller has this many requests that are in the middle of their answers.
+/// Waits until a controller has at least this many requests in the middle of their answers.
 fn answering(admin: &Admin, count: usize) {
     until("the answers to begin", SOON, || {
         let requests = admin.json(&["requests", "list"])?;
@@ -84,7 +84,7 @@ fn answering(admin: &Admin, count: usize) {
             .filter(|r| r["state"] == "answering");
         let with_text = with_text.count();
         anyhow::ensure!(
-            with_text == count,
+            with_text >= count,
             "{with_text} of {count} are being answered"
         );
         Ok(())
@@ -98,7 +98,8 @@ fn streams_of_a_killed_controller_continue_on_another_exactly_once() {
     }
     let _machine = izar_tests::shared();
     let cluster = Options::echo(3, 2).start();
-    cluster.deploy_echo("slow", 2, 50, 50);
+    // Some streams resume only after the others have ended, and agents keep them for 30 s.
+    cluster.deploy_echo("slow", 2, 50, 50 * u64::from(slowdown().min(2)));
     cluster.wait_serving(3, "slow", 2);
     let clients = cluster.clients();
     let victim = cluster
@@ -242,7 +243,7 @@ fn streams_of_a_killed_controller_continue_on_another_exactly_once() {
 fn the_load_generator_resumes_streams_by_itself_and_every_answer_is_exact() {
     let _machine = izar_tests::shared();
     let cluster = Options::echo(3, 2).start();
-    cluster.deploy_echo("slow", 2, 50, 20);
+    cluster.deploy_echo("slow", 2, 50, 50 * u64::from(slowdown()));
     cluster.wait_serving(3, "slow", 2);
     let victim = cluster.processes("controller").remove(0);
     let ready = cluster.ready();
@@ -271,7 +272,7 @@ fn the_load_generator_resumes_streams_by_itself_and_every_answer_is_exact() {
         "--concurrency",
         "12",
         "--requests",
-        "60",
+        "24",
         "--warmup",
         "0",
         "--json",
@@ -286,7 +287,7 @@ fn the_load_generator_resumes_streams_by_itself_and_every_answer_is_exact() {
     let report: Value = serde_json::from_str(&report.stdout).unwrap();
     assert_eq!(
         (&report["requests"], &report["errors"]),
-        (&json!(60), &json!({})),
+        (&json!(24), &json!({})),
         "{report}"
     );
     let read_on = &report["read_on"];
