@@ -39,12 +39,16 @@ def missing(names: list[str]) -> list[str]:
     """Those of the names that the build does not offer."""
     with Testbed() as testbed:
         build = Build(testbed)
+        build.wanted = names
         listed = build.listed()
         return [name for name in names if name not in listed and not build.accepts(name)]
 
 
 class Build:
     """The programs under test, with a site of one controller."""
+
+    # If given, only what leads to these names is listed. Each step of a listing starts a program.
+    wanted: list[str] | None = None
 
     def __init__(self, testbed: Testbed) -> None:
         self.testbed = testbed
@@ -90,7 +94,12 @@ class Build:
         paths = self.testbed.api(self.key, "GET /openapi.json", node=NODE)["paths"]
         return [path for path in paths if not path.startswith("/admin/")]
 
+    def wants(self, prefix: str) -> bool:
+        return self.wanted is None or any(name.startswith(prefix) for name in self.wanted)
+
     def commands(self, command: str) -> Iterator[str]:
+        if not self.wants(f"command {command}"):
+            return
         text = self.output(f"{command} --help")
         if "unrecognized subcommand" in text:
             return
@@ -105,6 +114,8 @@ class Build:
     def settings(self, daemon: str, table: list[str]) -> Iterator[str]:
         """A daemon refuses an unknown key with a list of the keys that the table may have."""
         path = ".".join(table)
+        if table and not self.wants(f"setting {daemon} {path}."):
+            return
         # A table, a list of tables, or tables that the operator names.
         forms = [(f"[{path}]", table), (f"[[{path}]]", table), (f"[{path}.NAME]", [*table, "NAME"])]
         for header, parent in forms if table else [("", table)]:
