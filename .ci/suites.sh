@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2034,SC2154 # .ci/run reads the lists, and sets `long` and `scratch`.
+# shellcheck shell=bash disable=SC2034,SC2154 # .ci/run reads the lists, and sets `long`, `pieces` and `scratch`.
 # The suites of .ci/run, and what they need. docs/testing.md describes them.
 #
 # Each is a function named suite_NAME. If there is also a function pieces_NAME, the suite is called once with each word
@@ -7,13 +7,18 @@
 # shellcheck source=tests/harness/debian.sh
 . tests/harness/debian.sh
 
-# Those before `tests` compile nothing, and run beside its build.
-DEFAULT_SUITES=(units lint alerts dependencies workflows translations runner tests clippy cuda manual guides chaos)
+# Those before `tests` compile nothing, and run beside its build. The last two are built ahead.
+DEFAULT_SUITES=(units lint alerts dependencies workflows translations runner tests manual guides chaos cuda clippy)
 LONG_SUITES=(slow long-guides clients simulation fuzz memory llama open-webui engines objects playbooks operators alert-faults sites upgrade install bare-metal containers kubernetes gpu cuda-release gpu-servers)
 # These need more of the internet than the package registries.
 ONLINE_SUITES=(advisories)
 # These need neither crates nor room for a build.
 UNCOMPILED_SUITES=(units lint alerts workflows translations runner playbooks)
+
+# The feature needs no card and no toolkit. Without it, only a few refusals take the place of the kernels.
+# Cargo locks its folder, so clippy needs its own to run beside the tests.
+CLIPPY=(cargo clippy --locked --workspace --all-targets --features izar-agent/cuda
+    --target-dir "${CARGO_TARGET_DIR:-target}/clippy" -- -D warnings)
 
 # What was prepared already.
 built='' programs=${IZAR_PROGRAMS:+$(realpath -m "$IZAR_PROGRAMS")}
@@ -36,6 +41,13 @@ prepare() {
         # Installing and linting leave a core idle. The tests wait for this build, and show its errors.
         cargo build --locked --workspace --all-targets &>/dev/null &
     fi
+}
+
+# ahead SUITE COMMAND...: if SUITE is part of this run, starts COMMAND on whatever the tests leave of the cores.
+# COMMAND must lock and keep its work. The suite repeats it, and so waits for it and shows its errors.
+ahead() {
+    [[ " ${pieces[*]} " == *" $1 "* ]] || return 0
+    nice -n 19 "${@:2}" &>/dev/null &
 }
 
 # The default suites
@@ -81,8 +93,7 @@ suite_runner() {
 
 suite_clippy() {
     step "clippy"
-    # The feature needs no card and no toolkit. Without it, only a few refusals take the place of the kernels.
-    cargo clippy --locked --workspace --all-targets --features izar-agent/cuda -- -D warnings || missed
+    "${CLIPPY[@]}" || missed
     [ -z "$long" ] || cargo clippy --locked --workspace --all-targets -- -D warnings || missed
 }
 
@@ -96,6 +107,9 @@ suite_cuda() {
 
 suite_tests() {
     step "quick tests"
+    ahead clippy "${CLIPPY[@]}"
+    ahead cuda tests/gpu/simulate true
+    ahead guides tests/harness/packages guides
     # The README's command.
     counted tests/run --strict
     step "other tests"
