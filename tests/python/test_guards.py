@@ -152,6 +152,8 @@ class Shares(Tenants):
         with self.assertRaisesRegex(openai.BadRequestError, "131072 bytes"):
             client.vector_stores.files.create(store, file_id=file, attributes={"k": "v" * (131_073 - len('{"k":""}'))})
 
+    def test_a_document_with_too_many_passages_fails(self):
+        client = self.tenant()
         sections = ("many.md", b"# a\nx\n# b\nx\n" * 50_000 + b"# c\nx\n")
         # This takes about ten seconds of a processor, and readers get a tenth of one that is busy.
         failed = self.indexed(client, self.store(client, sections, model="echo"), seconds=600)

@@ -272,7 +272,14 @@ fn job(prompt: Vec<Token>, delivered: &[Token], seed: u64, max_tokens: u32) -> J
 #[test]
 fn sampled_text_is_identical_in_any_batch_after_preemption_and_resumed() {
     for folder in folders() {
-        for isa in kernels() {
+        check_text(&folder, Isa::best());
+    }
+}
+
+#[test]
+fn other_instruction_sets_keep_sampled_text_identical_too() {
+    for folder in folders() {
+        for isa in kernels().filter(|isa| *isa != Isa::best()) {
             check_text(&folder, isa);
         }
     }

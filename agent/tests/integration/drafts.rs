@@ -79,6 +79,13 @@ fn ngrams_change_no_answer() {
 }
 
 #[test]
+fn ngrams_keep_the_answers_with_each_kind_of_state() {
+    for model in ["llama", "qwen3.5", "deepseek-v4"] {
+        compare(&golden(model), &options(), Kind::Ngram, 53);
+    }
+}
+
+#[test]
 fn a_draft_model_changes_no_answer() {
     compare_all(&golden(""), Kind::Rounded);
 }

@@ -135,12 +135,12 @@ pub(super) fn check_answers(options: &Options) {
 
 #[test]
 fn prompts_logits_and_answers_agree() {
-    for path in [
-        izar_kernels::Path::Kernels(Isa::best()),
-        izar_kernels::Path::Reference,
-    ] {
-        check_answers(&exact(path));
-    }
+    check_answers(&exact(izar_kernels::Path::Kernels(Isa::best())));
+}
+
+#[test]
+fn the_reference_operations_agree_too() {
+    check_answers(&exact(izar_kernels::Path::Reference));
 }
 
 #[test]
