@@ -198,7 +198,8 @@ class Testbed(contextlib.ExitStack):
         return json.loads(self.izar(f"--json {words}", node))
 
     def admin_client(self, node: str) -> httpx.Client:
-        transport = httpx.HTTPTransport(uds=str(self.folder / f"{node}.sock"))
+        # The socket has no TLS, and loading the system's certificates takes a tenth of a second.
+        transport = httpx.HTTPTransport(uds=str(self.folder / f"{node}.sock"), verify=False)
         return httpx.Client(base_url="http://localhost", transport=transport, timeout=TIMEOUT_S)
 
     def api(self, key: str, route: str, body: Any = None, node: str = "a-c1", **options: Any) -> Any:
