@@ -23,6 +23,7 @@ pub mod model {
 pub mod cpu {
     pub mod attention;
     pub mod cores;
+    pub mod division;
     pub mod integers;
     pub mod isa;
     pub mod kept;
@@ -33,6 +34,8 @@ pub mod cpu {
     pub mod pool;
     pub mod rounding;
     pub mod rows;
+    pub mod select;
+    pub mod sparse;
     pub mod words;
 
     #[cfg(test)]

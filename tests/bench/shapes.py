@@ -4,6 +4,7 @@
     pip install gguf numpy
     tests/bench/shapes.py --json shapes.json
     tests/bench/shapes.py --name ik_llama.cpp --peer 'PATH/llama-batched-bench -rtr' --shapes V2-Lite
+    tests/bench/shapes.py --name 0.3.0 --earlier PATH/izar --shapes V2-Lite OTHER.gguf
 
 Both read the same Q4_0 file (about 3 GB for each shape, kept in the cache folder), and take turns. The figures are
 medians in tokens per second. With several --peer commands, the fastest counts for each figure.
@@ -54,13 +55,19 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--izar", default=str(ROOT / "target/release/izar"))
     parser.add_argument("--peer", action="append", type=shlex.split, help="[default: llama-batched-bench]")
     parser.add_argument("--name", default="llama.cpp", help="the peer's name in the results")
-    parser.add_argument("--shapes", nargs="+", choices=list(shapes_gguf.SHAPES), default=list(shapes_gguf.SHAPES))
+    parser.add_argument("--shapes", nargs="+", default=list(shapes_gguf.SHAPES), help="%(default)s, or GGUF files")
+    parser.add_argument("--earlier", metavar="IZAR", help="another build instead of a peer; also compares peak memory")
     parser.add_argument("--prompts", nargs="+", type=int, default=[128, 2048, 8192], help="their lengths in tokens")
     parser.add_argument("--threads", type=int, default=2)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results there, for shapes_chart.py")
     options = parser.parse_args()
-    options.peer = options.peer or [["llama-batched-bench"]]
+    if options.earlier and options.peer:
+        parser.error("give either --earlier or --peer")
+    options.peer = options.peer or [[options.earlier or "llama-batched-bench"]]
+    for shape in options.shapes:
+        if shape not in shapes_gguf.SHAPES and not Path(shape).is_file():
+            parser.error(f"--shapes: {shape} is neither a file nor one of {', '.join(shapes_gguf.SHAPES)}")
     if min(options.rounds, options.threads, *options.prompts) < 1 or max(options.prompts) > LONGEST_PROMPT:
         parser.error(f"--rounds and --threads must be positive, and --prompts from 1 to {LONGEST_PROMPT}")
     if options.json and not options.json.parent.is_dir():
@@ -72,6 +79,8 @@ def arguments() -> argparse.Namespace:
 
 
 def model(shape: str) -> Path:
+    if shape not in shapes_gguf.SHAPES:
+        return Path(shape)
     path: Path = llamacpp.cache() / "bench" / f"deepseek-{shape.lower()}-shape.Q4_0.gguf"
     if not path.exists():
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -85,26 +94,31 @@ def compare(options: argparse.Namespace, file: Path, prompt: int) -> list[tuple[
     streams = [1, 8] if prompt <= SHORT_PROMPT else [1]
     rounds = []
     for _ in range(options.rounds):
-        peers = [peer_rates(command, file, options.threads, prompt, streams) for command in options.peer]
+        if options.earlier:
+            peers = [izar_rates(options.earlier, file, options.threads, prompt, streams)]
+        else:
+            peers = [peer_rates(command, file, options.threads, prompt, streams) for command in options.peer]
         rounds.append([izar_rates(options.izar, file, options.threads, prompt, streams), *peers])
 
     decoding = [f"{count} stream{'s' * (count > 1)} after {prompt:,}" for count in streams]
+    memory = [f"peak MB with {prompt:,}"] if options.earlier else []
     results = []
-    for place, work in enumerate([f"prompt of {prompt:,}", *decoding]):
+    for place, work in enumerate([f"prompt of {prompt:,}", *decoding, *memory]):
         ours, *theirs = (statistics.median(rates[place] for rates in side) for side in zip(*rounds, strict=True))
         results.append((work, ours, max(theirs)))
     return results
 
 
 def izar_rates(program: str, file: Path, threads: int, prompt: int, streams: list[int]) -> list[float]:
-    """The rate of the prompt, then that of each number of streams."""
+    """The rate of the prompt, then that of each number of streams, then the peak memory in MB."""
     flags = f"--threads {threads} --prompt {prompt} --batch {','.join(map(str, streams))} --tokens {TOKENS} --rounds 1"
     report = json.loads(run([program, "bench", "engine", "--json", "--model", str(file), *flags.split()]).stdout)
-    return [report["prefill_tokens_per_s"], *(decode["tokens_per_s"] for decode in report["decode"])]
+    decoding = [decode["tokens_per_s"] for decode in report["decode"]]
+    return [report["prefill_tokens_per_s"], *decoding, report["resident_peak_bytes"] / 1e6]
 
 
 def peer_rates(command: list[str], file: Path, threads: int, prompt: int, streams: list[int]) -> list[float]:
-    """Like `izar_rates`. A short prompt is sent first, so that the peer is as warm as Izar."""
+    """Like `izar_rates`, without memory. A short prompt is sent first, so that the peer is as warm as Izar."""
     counts = [1, *streams] if prompt <= SHORT_PROMPT else streams
     prompts = prompt if prompt <= SHORT_PROMPT else f"{SHORT_PROMPT},{prompt}"
     flags = f"-t {threads} -tb {threads} -c {(prompt + 256) * max(streams)} -npp {prompts} -ntg {TOKENS}"

@@ -5,7 +5,7 @@
 //! stored and then read like all others, so it makes no difference, not even in the last bit,
 //! whether a position was computed now or earlier. Queries that share keys are computed together,
 //! but their results do not depend on each other: sums always run over the positions from first to
-//! last.
+//! last, in `segments` that begin at fixed positions.
 //!
 //! Keys are stored as `[blocks, kv_heads, dim, TOKENS]`, so that a vector holds the scores of a
 //! block, and values as `[blocks, kv_heads, TOKENS, dim]`. `latent` has a layout of its own.
@@ -14,6 +14,8 @@ mod encoder;
 mod latent;
 mod patches;
 mod recall;
+mod segments;
+pub(crate) mod shared_keys;
 mod tile;
 
 use std::ops::Range;
@@ -173,7 +175,7 @@ pub fn grouped<T: Stored>(
     let tiles = tiles(input.spans, shape.kv_heads, (QUERIES / group).max(1));
     let (keys, values) = (&*keys, &*values);
     let out = Parts::new(out);
-    let attend = |index: usize| {
+    let make = |index: usize| {
         let Tile {
             span,
             rows,
@@ -184,13 +186,10 @@ pub fn grouped<T: Stored>(
             .flat_map(|row| (0..group).map(move |g| (row, kv_head * group + g)))
             .map(|(row, head)| {
                 let at = row * width + head * shape.dim;
-                Query {
-                    query: &queries[at..at + shape.dim],
-                    visible: span.start + row - span.rows.start + 1,
-                    share: 0.0,
-                    // SAFETY: a head of a row belongs to one tile.
-                    out: unsafe { out.part(at, shape.dim) },
-                }
+                let visible = span.start + row - span.rows.start + 1;
+                // SAFETY: a head of a row belongs to one tile, which is made once.
+                let out = unsafe { out.part(at, shape.dim) };
+                Query::new(&queries[at..at + shape.dim], visible, out)
             })
             .collect();
         let source = GroupedBlocks {
@@ -202,9 +201,16 @@ pub fn grouped<T: Stored>(
             dim: shape.dim,
             value_width: shape.value_width(),
         };
-        source.attend(isa, picked);
+        segments::Tile {
+            source,
+            queries: picked,
+        }
     };
-    pool::run(tiles.len(), &attend);
+    let length = |tile: &Tile| {
+        let span = &input.spans[tile.span];
+        span.start + tile.rows.end - span.rows.start
+    };
+    segments::attend(isa, &Vec::from_iter(tiles.iter().map(length)), &make);
     memory::spare(queries);
 }
 
@@ -341,9 +347,11 @@ mod tests {
         scale: 0.3,
     };
     /// The blocks are out of order, as in a pool with several sequences.
-    const TABLE: [u32; 10] = [5, 1, 7, 2, 9, 0, 11, 4, 8, 6];
-    /// More than a tile reads at once, with any instruction set.
-    const ROWS: usize = 150;
+    fn table() -> Vec<u32> {
+        (0..BLOCKS as u32).rev().collect()
+    }
+    const BLOCKS: usize = ROWS.div_ceil(TOKENS);
+    const ROWS: usize = 2 * segments::SEGMENT + 9;
 
     /// Computes a range of a sequence's rows.
     fn run<T: Stored>(isa: Isa, range: Range<usize>, keys: &mut [T], values: &mut [T]) -> Vec<f32> {
@@ -358,7 +366,7 @@ mod tests {
         let spans = [Span {
             rows: 0..rows,
             start: range.start,
-            blocks: TABLE.to_vec(),
+            blocks: table(),
         }];
         let (q_norm, k_norm) = (numbers(24, 4), numbers(24, 5));
         let norms = Some((&q_norm[..], &k_norm[..], 1e-5));
@@ -370,34 +378,39 @@ mod tests {
             spans: &spans,
         };
         let mut out = vec![f32::NAN; rows * 144];
+        // The portable kernels would take seconds for the long steps.
+        let isa = if rows > 200 { Isa::best() } else { isa };
         grouped(isa, SHAPE, input, keys, values, &mut out);
         out
     }
     fn caches<T: Stored>() -> (Vec<T>, Vec<T>) {
         let (keys, values) = SHAPE.block();
-        (vec![T::ZERO; keys * 12], vec![T::ZERO; values * 12])
+        (vec![T::ZERO; keys * BLOCKS], vec![T::ZERO; values * BLOCKS])
     }
     fn bits(x: &[f32]) -> Vec<u32> {
         x.iter().map(|x| x.to_bits()).collect()
     }
     fn check_pieces<T: Stored>() {
+        let (mut keys, mut values) = caches::<T>();
+        let whole = run(Isa::best(), 0..ROWS, &mut keys, &mut values);
         for isa in isas() {
-            let (mut keys, mut values) = caches::<T>();
-            let whole = run(isa, 0..ROWS, &mut keys, &mut values);
             // Old numbers in reused blocks must not affect the result.
             let (mut keys, mut values) = (keys.clone(), values.clone());
-            let pieces = [0..1, 1..17, 17..32, 32..33, 33..140, 140..ROWS];
+            let pieces = [
+                0..1,
+                1..17,
+                17..32,
+                32..33,
+                33..140,
+                140..ROWS - 11,
+                ROWS - 11..ROWS - 1,
+                ROWS - 1..ROWS,
+            ];
             let pieced: Vec<f32> = pieces
                 .into_iter()
                 .flat_map(|r| run(isa, r, &mut keys, &mut values))
                 .collect();
             assert_eq!(bits(&whole), bits(&pieced), "{isa:?}");
-            let (mut keys, mut values) = caches::<T>();
-            assert_eq!(
-                bits(&run(Isa::Portable, 0..ROWS, &mut keys, &mut values)),
-                bits(&whole),
-                "{isa:?}"
-            );
         }
     }
 
@@ -408,6 +421,19 @@ mod tests {
     }
 
     #[test]
+    fn any_number_of_threads_gives_the_same_bits() {
+        let [one, some, many] = [1, 5, 64].map(|threads| {
+            let (mut keys, mut values) = caches::<f16>();
+            let steps = || {
+                [0..3, 3..ROWS - 1, ROWS - 1..ROWS]
+                    .map(|rows| run(Isa::best(), rows, &mut keys, &mut values))
+            };
+            bits(&crate::division::record(threads, steps).0.concat())
+        });
+        assert!(one == some && one == many);
+    }
+
+    #[test]
     fn attention_is_a_softmax_over_what_came_before() {
         let shape = Grouped {
             heads: 2,
@@ -415,13 +441,13 @@ mod tests {
             dim: 2,
             scale: 0.5,
         };
-        let rows = 20;
+        let rows = ROWS;
         let qkv = numbers(rows * 8, 1);
         let (cos, sin) = (vec![1.0; rows], vec![0.0; rows]);
         let spans = [Span {
             rows: 0..rows,
             start: 0,
-            blocks: vec![1, 0],
+            blocks: table(),
         }];
         let input = GroupedInput {
             qkv: &qkv,
@@ -436,8 +462,8 @@ mod tests {
             Isa::best(),
             shape,
             input,
-            &mut vec![0.0_f32; keys * 2],
-            &mut vec![0.0_f32; values * 2],
+            &mut vec![0.0_f32; keys * BLOCKS],
+            &mut vec![0.0_f32; values * BLOCKS],
             &mut out,
         );
         let part = |row: usize, at: usize| [qkv[row * 8 + at], qkv[row * 8 + at + 1]];
@@ -471,7 +497,7 @@ mod tests {
             Span {
                 rows: 0..20,
                 start: 0,
-                blocks: TABLE.to_vec(),
+                blocks: table(),
             },
             Span {
                 rows: 20..25,

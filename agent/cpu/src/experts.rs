@@ -14,6 +14,9 @@ const ROWS: usize = 64;
 /// Fewest numbers that a thread adds to the result.
 const SHARE: usize = 16 << 10;
 
+/// Fewest columns of them, so that threads seldom write to the same cache line.
+const COLUMNS: usize = 64;
+
 /// A gated feed-forward block, and the rows that use it.
 pub struct Expert<'a> {
     pub gate_up: &'a Layer,
@@ -51,7 +54,7 @@ fn add_together(isa: Isa, experts: &[Expert<'_>], rows: usize, x: &[f32], sum: &
             for (own, (row, _)) in own.chunks_exact_mut(hidden).zip(expert.users) {
                 own.copy_from_slice(&x[row * hidden..][..hidden]);
             }
-            expert.gate_up.prepare(isa, own, None, out)
+            expert.gate_up.prepare(isa, own, out)
         },
     ));
 
@@ -65,12 +68,12 @@ fn add_together(isa: Isa, experts: &[Expert<'_>], rows: usize, x: &[f32], sum: &
                 rows::limit_gates(gate_up, width, limit);
             }
             rows::swiglu(isa, gate_up, width, inner);
-            expert.down.prepare(isa, inner, None, out)
+            expert.down.prepare(isa, inner, out)
         },
     ));
 
     let sum = Parts::new(sum);
-    pool::split(hidden, SHARE.div_ceil(rows), |from, to| {
+    pool::split(hidden, SHARE.div_ceil(rows).max(COLUMNS), |from, to| {
         let users = experts.iter().flat_map(|expert| expert.users);
         for ((row, weight), y) in users.zip(outer.chunks_exact(hidden)) {
             // SAFETY: each task has its own columns.

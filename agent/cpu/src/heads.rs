@@ -77,7 +77,7 @@ impl HeadKernels for Flex {
                 own.extend_from_slice(&numbers[place * width..][..inputs]);
             }
             let mut product = vec![0.0; places.len() * outputs];
-            linear::compute(&[heads[head].prepare(isa, &own, None, &mut product)]);
+            linear::compute(&[heads[head].prepare(isa, &own, &mut product)]);
             for (place, row) in places.zip(product.chunks_exact(outputs)) {
                 // SAFETY: a head of a row belongs to one task.
                 unsafe { parts.part(place * outputs, outputs) }.copy_from_slice(row);

@@ -209,14 +209,15 @@ fn scale(x: &[f32; BLOCK], limit: f32) -> (f32, f32) {
 }
 
 /// Lets `one` fill `each` blocks for every row of `x`, on all threads.
-fn each_row<T: Clone + Default + Send>(
+fn each_row<T: Copy + Default + Send + Sync>(
     x: &[f32],
     inputs: usize,
     each: usize,
     one: impl Fn(&[f32], &mut [T]) + Sync,
 ) -> Vec<T> {
     let rows = x.len() / inputs;
-    let mut out = vec![T::default(); rows * each];
+    let mut out = Vec::new();
+    super::memory::resize(&mut out, rows * each, T::default());
     let parts = Parts::new(&mut out);
     pool::split(rows, 8192_usize.div_ceil(inputs), |from, to| {
         for row in from..to {

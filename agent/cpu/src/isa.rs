@@ -8,6 +8,7 @@
 
 use half::f16;
 
+use super::memory::Line;
 use super::words::{self, Words};
 
 /// The size of a vector, and the number of outputs in a group of weights.
@@ -96,6 +97,7 @@ impl Isa {
                 is_x86_feature_detected!("avx2")
                     && is_x86_feature_detected!("fma")
                     && is_x86_feature_detected!("f16c")
+                    && is_x86_feature_detected!("popcnt")
             }
             #[cfg(target_arch = "x86_64")]
             Self::AvxVnni => is_x86_feature_detected!("avxvnni") && Self::Avx2.available(),
@@ -187,6 +189,46 @@ pub trait Simd: Copy {
     /// Rounds to nearest, ties to even.
     fn narrow(self, x: &Lanes) -> [f16; LANES];
 
+    /// A bit for each number that is at least `least`.
+    #[inline(always)]
+    fn at_least(self, x: &Lanes, least: f32) -> u16 {
+        (0..LANES).fold(0, |mask, i| mask | u16::from(x[i] >= least) << i)
+    }
+
+    /// Writes the lanes of a `mask` to the first ones of `to`. The others may change too.
+    #[inline(always)]
+    fn compress(self, x: &Lanes, mut mask: u16, to: &mut Lanes) {
+        for to in &mut to[..mask.count_ones() as usize] {
+            *to = x[mask.trailing_zeros() as usize];
+            mask &= mask - 1;
+        }
+    }
+
+    /// Repeats two numbers.
+    #[inline(always)]
+    fn splat_pair(self, x: &[f32; 2]) -> Self::Vector {
+        self.load(&std::array::from_fn(|i| x[i % 2]))
+    }
+
+    /// The sums of neighbouring lanes: those of the first vector, then those of the second.
+    #[inline(always)]
+    fn add_neighbours(self, x: &[Line; 2]) -> Self::Vector {
+        let number = |at: usize| x[at / LANES].0[at % LANES];
+        self.load(&std::array::from_fn(|i| number(2 * i) + number(2 * i + 1)))
+    }
+
+    /// Like [`Simd::soon`], but only as far as the second cache.
+    #[inline(always)]
+    fn later<T>(self, x: *const T) {
+        #[cfg(target_arch = "x86_64")]
+        // SAFETY: a hint, which cannot fault.
+        unsafe {
+            std::arch::x86_64::_mm_prefetch(x.cast(), std::arch::x86_64::_MM_HINT_T1);
+        }
+        #[cfg(not(target_arch = "x86_64"))]
+        self.soon(x);
+    }
+
     /// Multiplies `M` rows of activations, starting at `row`, by a group of 16-bit weights.
     ///
     /// For each block, in order: `y += integer * (scale of weights * scale of activations)`, fused.
@@ -273,7 +315,7 @@ pub mod x86 {
     ///
     /// # Safety
     /// The processor has them.
-    #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,avx2,fma,f16c")]
+    #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,avx2,fma,f16c,popcnt")]
     pub fn with_avx512<R>(run: impl FnOnce() -> R) -> R {
         run()
     }
@@ -282,7 +324,7 @@ pub mod x86 {
     ///
     /// # Safety
     /// The processor has them.
-    #[target_feature(enable = "avx2,fma,f16c")]
+    #[target_feature(enable = "avx2,fma,f16c,popcnt")]
     pub fn with_avx2<R>(run: impl FnOnce() -> R) -> R {
         run()
     }
@@ -350,6 +392,37 @@ pub mod x86 {
 
         type Vector = [__m256; 2];
 
+        #[inline(always)]
+        fn at_least(self, x: &Lanes, least: f32) -> u16 {
+            let [low, high] = self.load(x);
+            // SAFETY: the processor has the instructions where there is an `Avx2`.
+            unsafe {
+                let least = _mm256_set1_ps(least);
+                let low = _mm256_movemask_ps(_mm256_cmp_ps(low, least, _CMP_GE_OQ));
+                let high = _mm256_movemask_ps(_mm256_cmp_ps(high, least, _CMP_GE_OQ));
+                (low | high << 8) as u16
+            }
+        }
+        #[inline(always)]
+        fn splat_pair(self, x: &[f32; 2]) -> [__m256; 2] {
+            // SAFETY: as above; reads the 8 bytes of `x`.
+            unsafe {
+                [_mm256_castpd_ps(_mm256_set1_pd(x.as_ptr().cast::<f64>().read_unaligned())); 2]
+            }
+        }
+        #[inline(always)]
+        fn add_neighbours(self, x: &[Line; 2]) -> [__m256; 2] {
+            let mut out = self.splat(0.0);
+            for (out, x) in out.iter_mut().zip(x) {
+                let [low, high] = self.load(&x.0);
+                // SAFETY: as above.
+                *out = unsafe {
+                    let sums = _mm256_castps_pd(_mm256_hadd_ps(low, high));
+                    _mm256_castpd_ps(_mm256_permute4x64_pd(sums, 0b11_01_10_00))
+                };
+            }
+            out
+        }
         #[inline(always)]
         fn load(self, x: &Lanes) -> [__m256; 2] {
             // SAFETY: the processor has the instructions where there is an `Avx2`; reads 64 bytes
@@ -426,6 +499,35 @@ pub mod x86 {
 
         type Vector = __m512;
 
+        #[inline(always)]
+        fn at_least(self, x: &Lanes, least: f32) -> u16 {
+            // SAFETY: the processor has the instructions where there is an `Avx512`.
+            unsafe { _mm512_cmp_ps_mask(self.load(x), self.splat(least), _CMP_GE_OQ) }
+        }
+        #[inline(always)]
+        fn compress(self, x: &Lanes, mask: u16, to: &mut Lanes) {
+            // SAFETY: as above.
+            self.store(unsafe { _mm512_maskz_compress_ps(mask, self.load(x)) }, to);
+        }
+        #[inline(always)]
+        fn splat_pair(self, x: &[f32; 2]) -> __m512 {
+            // SAFETY: as above; reads the 8 bytes of `x`.
+            unsafe { _mm512_castpd_ps(_mm512_set1_pd(x.as_ptr().cast::<f64>().read_unaligned())) }
+        }
+        #[inline(always)]
+        fn add_neighbours(self, x: &[Line; 2]) -> __m512 {
+            let (a, b) = (self.load(&x[0].0), self.load(&x[1].0));
+            // SAFETY: as above.
+            unsafe {
+                let even =
+                    _mm512_setr_epi32(0, 2, 4, 6, 8, 10, 12, 14, 16, 18, 20, 22, 24, 26, 28, 30);
+                let odd = _mm512_add_epi32(even, _mm512_set1_epi32(1));
+                _mm512_add_ps(
+                    _mm512_permutex2var_ps(a, even, b),
+                    _mm512_permutex2var_ps(a, odd, b),
+                )
+            }
+        }
         #[inline(always)]
         fn load(self, x: &Lanes) -> __m512 {
             // SAFETY: the processor has the instructions where there is an `Avx512`; reads 64 bytes

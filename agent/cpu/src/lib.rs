@@ -13,6 +13,7 @@
 
 pub mod attention;
 pub mod cores;
+pub mod division;
 pub mod experts;
 pub mod heads;
 pub mod integers;
@@ -28,6 +29,7 @@ pub mod recurrent;
 mod rounding;
 pub mod rows;
 pub mod sampler;
+pub mod select;
 pub mod small;
 pub mod sparse;
 pub mod words;
@@ -97,20 +99,18 @@ impl Layer {
     /// Computes `x W + bias + residual`, `[rows, outputs]`.
     pub fn product(&self, isa: Isa, x: &[f32], residual: Option<&[f32]>) -> Vec<f32> {
         let mut out = room(x.len() / self.weights.inputs() * self.weights.outputs());
-        linear::compute(&[self.prepare(isa, x, residual, &mut out)]);
-        out
-    }
-
-    fn prepare<'a>(
-        &'a self,
-        isa: Isa,
-        x: &'a [f32],
-        residual: Option<&'a [f32]>,
-        out: &'a mut [f32],
-    ) -> Product<'a> {
         let epilogue = Epilogue {
             bias: self.bias.as_deref(),
             residual,
+        };
+        linear::linear(isa, x, &self.weights, self.terms, epilogue, &mut out);
+        out
+    }
+
+    fn prepare<'a>(&'a self, isa: Isa, x: &'a [f32], out: &'a mut [f32]) -> Product<'a> {
+        let epilogue = Epilogue {
+            bias: self.bias.as_deref(),
+            residual: None,
         };
         Product::new(isa, x, &self.weights, self.terms, epilogue, out)
     }
@@ -387,8 +387,15 @@ pub fn with_instructions<T>(isa: Isa, work: impl FnOnce() -> T) -> T {
     dispatch!(isa, _simd => work())
 }
 
-/// Creates a tensor of zeros, on huge pages if possible.
+/// The numbers of a cache. They begin at a cache line, and never move, because a cache has one owner.
+fn lined<T>(storage: &mut [T]) -> &mut [T] {
+    let skipped = storage.as_ptr().align_offset(align_of::<memory::Line>());
+    &mut storage[skipped..]
+}
+
+/// Creates a cache with `count` [`lined`] zeros, on huge pages if possible.
 fn zeros(format: CacheFormat, count: usize, device: &Device) -> Tensor<1> {
+    let count = count + align_of::<memory::Line>() / format.bytes();
     let (bytes, dtype) = match format {
         CacheFormat::F16 => (Bytes::from_elems(memory::zeros::<f16>(count)), DType::F16),
         CacheFormat::F32 => (Bytes::from_elems(memory::zeros::<f32>(count)), DType::F32),
@@ -404,6 +411,13 @@ fn zeros(format: CacheFormat, count: usize, device: &Device) -> Tensor<1> {
 pub fn slice(x: &FlexTensor) -> &[f32] {
     x.as_slice::<f32>()
         .expect("activations are f32 and contiguous")
+}
+
+/// A tensor in contiguous host memory. Unlike reading its values, this does not copy a shared one on the CPU.
+pub fn primitive(x: Tensor<2>) -> FlexTensor {
+    x.clone()
+        .try_into_primitive::<Flex>()
+        .map_or_else(|_| FlexTensor::from_data(x.into_data()), whole)
 }
 
 /// Makes a tensor contiguous, if it is not.
@@ -531,6 +545,7 @@ impl Kernels for Flex {
         mut values: FlexTensor,
         call: GroupedCall,
     ) -> (FlexTensor, FlexTensor, FlexTensor) {
+        let _part = division::Part::Attention.enter();
         let qkv = whole(qkv);
         let rows = qkv.layout().shape()[0];
         let width = call.shape.heads * call.shape.dim;
@@ -555,11 +570,17 @@ impl Kernels for Flex {
         );
         match keys.dtype() {
             DType::F16 => {
-                let (keys, values) = (keys.storage_mut::<f16>(), values.storage_mut::<f16>());
+                let (keys, values) = (
+                    lined(keys.storage_mut::<f16>()),
+                    lined(values.storage_mut::<f16>()),
+                );
                 attention::grouped(isa, shape, input, keys, values, &mut out);
             }
             _ => {
-                let (keys, values) = (keys.storage_mut::<f32>(), values.storage_mut::<f32>());
+                let (keys, values) = (
+                    lined(keys.storage_mut::<f32>()),
+                    lined(values.storage_mut::<f32>()),
+                );
                 attention::grouped(isa, shape, input, keys, values, &mut out);
             }
         }
@@ -572,6 +593,7 @@ impl Kernels for Flex {
         mut cache: FlexTensor,
         call: LatentCall,
     ) -> (FlexTensor, FlexTensor) {
+        let _part = division::Part::Attention.enter();
         let (queries, new) = (whole(queries), whole(new));
         let LatentCall { isa, shape, step } = call;
         let rows = new.layout().shape()[0];
@@ -586,7 +608,7 @@ impl Kernels for Flex {
                     q,
                     n,
                     &step.spans,
-                    cache.storage_mut::<f16>(),
+                    lined(cache.storage_mut::<f16>()),
                     &mut out,
                 );
             }
@@ -596,7 +618,7 @@ impl Kernels for Flex {
                 q,
                 n,
                 &step.spans,
-                cache.storage_mut::<f32>(),
+                lined(cache.storage_mut::<f32>()),
                 &mut out,
             ),
         }
@@ -610,8 +632,8 @@ impl Kernels for Flex {
     ) -> FlexTensor {
         assert!(cache.is_unique(), "a cache has one owner");
         match cache.dtype() {
-            DType::F16 => move_all(cache.storage_mut::<f16>(), size, &moves),
-            _ => move_all(cache.storage_mut::<f32>(), size, &moves),
+            DType::F16 => move_all(lined(cache.storage_mut::<f16>()), size, &moves),
+            _ => move_all(lined(cache.storage_mut::<f32>()), size, &moves),
         }
         cache
     }

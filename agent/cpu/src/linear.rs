@@ -13,6 +13,7 @@ use super::integers::tiles::{self, TILE, Tiles};
 use super::integers::{self, Narrow, Wide, bytes};
 use super::isa::{INT4_BYTES, Isa, LANES, Lanes, SYMMETRIC_BYTES, Simd, dispatch};
 use super::kept::Layout;
+use super::memory::Scratch;
 use super::pack::{Format, Packed};
 use super::pool::{self, Parts};
 use super::rounding::padded;
@@ -27,6 +28,12 @@ const SUM: usize = 64;
 /// Groups of weights for which a few rows are computed before the next ones. Their activations then
 /// stay in the caches, and their results lie side by side in memory.
 const WIDE_GROUPS: usize = 4;
+
+/// Fewest rows in a piece of a product with too few outputs for all threads.
+const PIECE_ROWS: usize = 8;
+
+/// Up to this many rows, threads divide the inputs of such a product in f32 instead.
+const FEW_ROWS: usize = 32;
 
 /// What to add to a product before it is stored.
 #[derive(Debug, Clone, Copy, Default)]
@@ -51,7 +58,34 @@ pub fn linear(
     epilogue: Epilogue<'_>,
     out: &mut [f32],
 ) {
-    compute(&[Product::new(isa, x, weights, terms, epilogue, out)]);
+    let (inputs, outputs) = (weights.inputs(), weights.outputs());
+    let rows = x.len() / inputs;
+    // Routers and the like have fewer groups than a server has threads.
+    let pieces = pool::threads() / weights.groups();
+    if pieces < 2 || x.len() * LANES < SHARE {
+        return compute(&[Product::new(isa, x, weights, terms, epilogue, out)]);
+    }
+    if rows <= FEW_ROWS && weights.format() == Format::F32 && weights.kept().is_none() {
+        return Product::new(isa, x, weights, terms, epilogue, out).by_inputs();
+    }
+    let each = rows.div_ceil(pieces).next_multiple_of(PIECE_ROWS);
+    let pieces = x.chunks(each * inputs).zip(out.chunks_mut(each * outputs));
+    compute(&pool::map(pieces.enumerate(), |(piece, (x, out))| {
+        let residual = epilogue
+            .residual
+            .map(|all| &all[piece * each * outputs..][..out.len()]);
+        Product::new(
+            isa,
+            x,
+            weights,
+            terms,
+            Epilogue {
+                residual,
+                ..epilogue
+            },
+            out,
+        )
+    }));
 }
 
 /// Computes several products as one operation, so that threads wait for each other only once.
@@ -63,7 +97,7 @@ pub(super) fn compute(products: &[Product<'_>]) {
     let work = |product: &Product<'_>| product.weights.groups() * product.group_work();
     let mut left: usize = products.iter().map(work).sum();
     let least = SHARE.max(left / (16 * threads));
-    let mut tasks = Vec::new();
+    let mut tasks = Vec::with_capacity(4 * threads);
     for product in products.iter().filter(|product| product.rows > 0) {
         let (groups, mut from) = (product.weights.groups(), 0);
         while from < groups {
@@ -171,6 +205,40 @@ impl<'a> Product<'a> {
         }
     }
 
+    /// Computes a product in f32 whose partial sums are divided among the threads, and then added in order.
+    fn by_inputs(&self) {
+        let (inputs, groups) = (self.weights.inputs(), self.weights.groups());
+        let blocks = inputs.div_ceil(SUM);
+        // `[groups, blocks, rows]`.
+        let mut partials = Scratch::new(groups * blocks * self.rows);
+        let each = (groups * blocks).div_ceil(pool::threads());
+        pool::chunks(&mut partials, each * self.rows, |task, partials| {
+            dispatch!(self.isa, simd => for (at, partials) in (task * each..).zip(partials.chunks_mut(self.rows)) {
+                let first = at % blocks * SUM;
+                let weights = &self.weights.group_f32(at / blocks)[first..inputs.min(first + SUM)];
+                for (partial, x) in partials.iter_mut().zip(self.x.chunks(inputs)) {
+                    let mut sum = simd.splat(0.0);
+                    for (weights, x) in weights.iter().zip(&x[first..]) {
+                        sum = simd.fused(simd.splat(*x), simd.load(weights), sum);
+                    }
+                    simd.store(sum, &mut partial.0);
+                }
+            })
+        });
+        pool::split(groups * self.rows, SHARE.div_ceil(inputs), |from, to| {
+            dispatch!(self.isa, simd => for at in from..to {
+                let (group, row) = (at / self.rows, at % self.rows);
+                let mut sum = simd.splat(0.0);
+                for block in group * blocks..(group + 1) * blocks {
+                    sum = simd.add(sum, simd.load(&partials[block * self.rows + row].0));
+                }
+                let mut lanes = [0.0; LANES];
+                simd.store(sum, &mut lanes);
+                self.store(simd, &[lanes], group, row);
+            })
+        });
+    }
+
     /// The multiply-adds for one group of weights.
     fn group_work(&self) -> usize {
         self.rows * self.weights.inputs() * LANES
@@ -269,7 +337,7 @@ impl<'a> Product<'a> {
     /// Computes all rows for some groups, with a kernel from `tiles`.
     #[cfg(target_arch = "x86_64")]
     #[inline(always)]
-    fn whole_tiles<S: Simd, T: Clone + Default + Send, const BYTES: usize>(
+    fn whole_tiles<S: Simd, T: Copy + Default + Send + Sync, const BYTES: usize>(
         &self,
         simd: S,
         acts: &Tiles<T>,

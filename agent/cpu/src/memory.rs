@@ -14,6 +14,9 @@ use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
+use super::isa::{LANES, Lanes};
+use super::pool;
+
 /// The size of a huge page.
 const PAGE: usize = 2 << 20;
 
@@ -25,8 +28,11 @@ const LINE: usize = 64;
 
 /// Starts at a cache line, so that no vector in it lies across two.
 #[derive(Debug, Clone, Copy)]
-#[repr(align(64))]
-pub(crate) struct Aligned<T>(pub T);
+#[repr(C, align(64))]
+pub struct Aligned<T>(pub T);
+
+/// A vector that fills a cache line.
+pub type Line = Aligned<Lanes>;
 
 /// Memory that consists of whole huge pages, unless it is [`Block::exact`].
 #[derive(Debug)]
@@ -178,7 +184,18 @@ pub fn zeros<T: Copy + Default>(count: usize) -> Vec<T> {
 /// Most vectors that a thread keeps for later operations, unless it asks for more with [`keep`].
 const SPARE: usize = 16;
 
+/// The bytes that a thread fills at once.
+const FILL_BYTES: usize = 64 << 10;
+
+/// Memory for the length of one operation, with arbitrary values. Its thread keeps it for the next one.
+pub struct Scratch {
+    lines: Vec<Line>,
+    count: usize,
+}
+
 thread_local! {
+    /// As many as were in use at the same time.
+    static SCRATCHES: RefCell<Vec<Vec<Line>>> = const { RefCell::new(Vec::new()) };
     static SPARES: RefCell<Vec<Vec<f32>>> = const { RefCell::new(Vec::new()) };
     static KEPT_BYTES: Cell<usize> = const { Cell::new(0) };
 }
@@ -196,8 +213,68 @@ pub fn room(count: usize) -> Vec<f32> {
         best.map(|at| spares.swap_remove(at))
     });
     let mut room = fitting.unwrap_or_default();
-    room.resize(count, 0.0);
+    resize(&mut room, count, 0.0);
     room
+}
+
+/// Like [`Vec::resize`], on all threads.
+pub fn resize<T: Copy + Send + Sync>(vector: &mut Vec<T>, count: usize, value: T) {
+    let (added, each) = (
+        count.saturating_sub(vector.len()),
+        FILL_BYTES / size_of::<T>(),
+    );
+    if added <= each {
+        return vector.resize(count, value);
+    }
+    vector.reserve(added);
+    pool::chunks(
+        &mut vector.spare_capacity_mut()[..added],
+        each,
+        |_, items| {
+            items.fill(std::mem::MaybeUninit::new(value));
+        },
+    );
+    // SAFETY: all added items were just written.
+    unsafe { vector.set_len(count) };
+}
+
+impl Scratch {
+    pub fn new(count: usize) -> Self {
+        let mut lines = SCRATCHES.with_borrow_mut(Vec::pop).unwrap_or_default();
+        if lines.len() < count {
+            resize(&mut lines, count, Aligned([0.0; LANES]));
+        }
+        Self { lines, count }
+    }
+
+    /// Has at least `count` [`Scratch::numbers`].
+    pub fn of_numbers(count: usize) -> Self {
+        Self::new(count.div_ceil(LANES))
+    }
+
+    pub fn numbers(&mut self) -> &mut [f32] {
+        // SAFETY: a line consists of its numbers, without padding.
+        unsafe { std::slice::from_raw_parts_mut(self.as_mut_ptr().cast(), self.count * LANES) }
+    }
+}
+
+impl Deref for Scratch {
+    type Target = [Line];
+    fn deref(&self) -> &[Line] {
+        &self.lines[..self.count]
+    }
+}
+
+impl DerefMut for Scratch {
+    fn deref_mut(&mut self) -> &mut [Line] {
+        &mut self.lines[..self.count]
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        SCRATCHES.with_borrow_mut(|all| all.push(std::mem::take(&mut self.lines)));
+    }
 }
 
 /// Keeps the memory of a vector that is no longer needed, for later operations.

@@ -21,7 +21,7 @@ use izar_common::priority;
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::unistd::Pid;
 
-use super::{cores, numa};
+use super::{cores, division, numa};
 
 /// Rounds of spinning before a thread sleeps, about 50 µs. Longer than the pauses between the
 /// operations of a step, and too short to show in the load of an idle machine.
@@ -172,14 +172,25 @@ pub fn use_idle_time() {
 
 /// Runs `task(0)` to `task(tasks - 1)` on all threads, and returns when all are finished.
 pub fn run(tasks: usize, task: &Task<'_>) {
+    if division::threads().is_some() {
+        if tasks <= 1 || INSIDE.replace(true) {
+            return (0..tasks).for_each(task);
+        }
+        division::run(tasks, task);
+        return INSIDE.set(false);
+    }
     let pool = if IS_IDLE.get() { &IDLE_POOL } else { &POOL };
     pool.get_or_init(|| Pool::new(&Threads::default()))
         .run(tasks, task);
 }
 
-/// The number of threads in the process's pool.
+/// The number of threads that an operation should plan for: those of the process's pool, or 1 inside a task.
 pub fn threads() -> usize {
-    POOL.get_or_init(|| Pool::new(&Threads::default())).threads
+    if INSIDE.get() {
+        return 1;
+    }
+    division::threads()
+        .unwrap_or_else(|| POOL.get_or_init(|| Pool::new(&Threads::default())).threads)
 }
 
 /// Splits `items` into at most four ranges per thread, each with at least `least` items, and runs
@@ -219,6 +230,20 @@ pub fn chunks<T: Send>(items: &mut [T], width: usize, one: impl Fn(usize, &mut [
         &mut items.chunks_mut(width).collect::<Vec<_>>(),
         |i, chunk| one(i, chunk),
     );
+}
+
+/// Runs `some` on runs of rows, each `width` items wide, with the number of the run's first row.
+///
+/// Many rows are a task each. Few are taken a handful at a time, and the operations inside `some` use all
+/// threads. Either way, no more rows are in progress than there are threads, which limits their memory.
+pub fn batches<T: Send>(items: &mut [T], width: usize, some: impl Fn(usize, &mut [T]) + Sync) {
+    if items.len() / width >= 4 * threads() {
+        return chunks(items, width, some);
+    }
+    let rows = threads().div_ceil(4);
+    for (batch, items) in items.chunks_mut(rows * width).enumerate() {
+        some(batch * rows, items);
+    }
 }
 
 impl Pool {

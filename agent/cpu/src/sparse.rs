@@ -1,178 +1,431 @@
-//! Attention over keys that were chosen for one token, and the scores by which they are chosen.
+//! Attention over keys that were chosen for each token, and the scores by which they are chosen.
 //!
-//! No two tokens have the same keys, but all heads of a token do. So the lanes of a vector are heads. Sums
-//! run over channels and keys from first to last, which gives the same bits with any instruction set.
+//! Keys are gathered into pages of f32, `[vectors of channels, PAGE]`. Each stage is one flat list of tasks
+//! for all rows, so even a single token occupies many threads. A page has its own softmax, and pages are
+//! added from first to last, so the bits do not depend on the number of threads.
 
-use std::array::from_fn;
+use half::f16;
 
-use super::attention::Latent;
+use super::attention::shared_keys::{
+    BAND, Band, ZEROS, finish, mix, multiply, pair_up, raise, scale, softmax,
+};
+use super::attention::{Latent, Stored};
 use super::isa::{Isa, LANES, Lanes, Simd, dispatch};
-use super::pool;
+use super::memory::{Line, Scratch};
+use super::pool::{self, Parts};
 use super::rounding::padded;
-use super::rows::{exp, total};
+use super::rows::exp;
 
-/// Vectors of sums that are computed together: 12 of the 16 registers of AVX2.
-const SUMS: usize = 6;
+/// Keys in a page.
+const PAGE: usize = 48;
 
-/// Keys that are multiplied together with AVX-512. It needs more than eight sums to keep both of its units
-/// busy, and each key takes a register for its address.
-const WIDE_KEYS: usize = 10;
+/// A page's weights for one tile, followed by the result of their [`softmax`].
+const WEIGHTS: usize = PAGE + 2;
 
-/// See `Ops::attend_chosen`.
+/// Vectors of channels that a task gathers.
+const GATHERED: usize = 8;
+
+/// The most keys that a task of the indexer scores.
+const INDEXED: usize = 16 * PAGE;
+
+/// A key, as it is stored.
+#[derive(Debug, Clone, Copy)]
+pub enum Key<'a> {
+    F16(&'a [f16]),
+    F32(&'a [f32]),
+}
+
+/// The keys of some rows.
+#[derive(Clone, Copy)]
+pub struct Keys<'a, 'b> {
+    /// How many each row has.
+    pub counts: &'b [usize],
+    /// Returns a key by its row and its number.
+    pub get: &'b (dyn Fn(usize, usize) -> Key<'a> + Sync),
+}
+
+/// One row's memory in [`attend`].
+struct Row<'a> {
+    /// `[tiles, channels]`.
+    queries: &'a mut [Line],
+    /// `[pages, vectors, PAGE]`.
+    keys: &'a mut [Line],
+    /// `[pages, tiles, WEIGHTS]`.
+    weights: &'a mut [Line],
+}
+
+/// A task of the first stage.
+enum Source<'a> {
+    Page { row: usize, page: usize },
+    Tile(&'a [f32]),
+}
+
+/// See `Ops::attend_chosen`. `queries` is `[rows, heads, width]`, and `out` is `[rows, heads, rank]`.
 pub fn attend(
     isa: Isa,
     shape: Latent,
     queries: &[f32],
-    keys: &[&[f32]],
+    keys: Keys<'_, '_>,
     sinks: Option<&[f32]>,
     out: &mut [f32],
 ) {
-    pool::chunks(out, LANES * shape.rank, |group, out| {
-        let (first, heads) = (group * LANES, out.len() / shape.rank);
-        let queries = &queries[first * shape.width..][..heads * shape.width];
-        let sinks = sinks.map_or([f32::NEG_INFINITY; LANES], |sinks| padded(&sinks[first..]));
-        let mut weights = products(isa, queries, keys);
+    let (tiles, vectors) = (shape.heads.div_ceil(LANES), shape.width.div_ceil(LANES));
+    let sizes = keys.counts.iter().map(|count| {
+        let pages = count.div_ceil(PAGE);
+        [
+            tiles * vectors * LANES,
+            pages * vectors * PAGE,
+            pages * tiles * WEIGHTS,
+        ]
+    });
+    let mut scratch = Scratch::new(sizes.clone().flatten().sum());
+    let mut rest = &mut scratch[..];
+    let mut rows = Vec::new();
+    for sizes in sizes {
+        let [queries, keys, weights] =
+            sizes.map(|size| rest.split_off_mut(..size).expect("the sizes add up"));
+        rows.push(Row {
+            queries,
+            keys,
+            weights,
+        });
+    }
+
+    gather_all(isa, shape, queries, keys, &mut rows);
+    weigh_all(isa, shape, keys.counts, &mut rows);
+
+    let out = Parts::new(out);
+    let bands = shape.rank.div_ceil(BAND * LANES);
+    pool::run(rows.len() * bands * tiles, &|task| {
+        let (row, band, tile) = (task / tiles / bands, task / tiles % bands, task % tiles);
+        let sinks = sinks.map_or([f32::NEG_INFINITY; LANES], |sinks| {
+            padded(&sinks[tile * LANES..])
+        });
+        let first = band * BAND * LANES;
+        let count = (shape.rank - first).min(BAND * LANES);
+        let heads = tile * LANES..shape.heads.min((tile + 1) * LANES);
+        // SAFETY: a band of a head belongs to one task.
+        let out = heads.map(|head| unsafe {
+            out.part((row * shape.heads + head) * shape.rank + first, count)
+        });
         dispatch!(isa, simd => {
-            softmax(&mut weights, shape.scale, sinks);
-            mix(simd, &weights, keys, shape.rank, out);
+            let (sums, weight) = rows[row].sum(simd, shape, keys.counts[row], tile, band, sinks);
+            finish(simd, &sums, &weight, out);
         });
     });
 }
 
-/// See `Ops::index_scores`.
-pub fn index_scores(isa: Isa, queries: &[f32], weights: &[f32], keys: &[f32]) -> Vec<f32> {
-    let dim = queries.len() / weights.len();
-    let keys: Vec<_> = keys.chunks_exact(dim).collect();
-    let mut scores = vec![0.0; keys.len()];
-    for (queries, weights) in queries.chunks(LANES * dim).zip(weights.chunks(LANES)) {
-        let weights: Lanes = padded(weights);
-        for (score, products) in scores.iter_mut().zip(products(isa, queries, &keys)) {
-            *score += total(&from_fn(|head| weights[head] * products[head].max(0.0)));
+/// See `Ops::index_scores`. `queries` is `[rows, heads, dim]`, and `weights` is `[rows, heads]`. `out` has
+/// the scores of one row after another.
+pub fn index_scores(
+    isa: Isa,
+    queries: &[f32],
+    weights: &[f32],
+    keys: Keys<'_, '_>,
+    mut out: &mut [f32],
+) {
+    let (heads, dim) = (
+        weights.len() / keys.counts.len(),
+        queries.len() / weights.len(),
+    );
+    let channels = dim.next_multiple_of(LANES);
+    let size = heads.div_ceil(LANES) * channels;
+    let mut paired = Scratch::new(keys.counts.len() * size);
+    pool::chunks(&mut paired, size, |row, paired| {
+        let tiles = queries[row * heads * dim..][..heads * dim].chunks(LANES * dim);
+        for (tile, paired) in tiles.zip(paired.chunks_mut(channels)) {
+            pair_up(tile, dim, 0, paired);
         }
+    });
+
+    // Equally many tasks for each thread. The end of each row may add one.
+    let wanted = out
+        .len()
+        .div_ceil(INDEXED)
+        .next_multiple_of(pool::threads());
+    let wanted = (wanted + 1).saturating_sub(keys.counts.len()).max(1);
+    let each = out
+        .len()
+        .div_ceil(wanted)
+        .next_multiple_of(PAGE / 4)
+        .max(PAGE);
+    let mut tasks = Vec::with_capacity(wanted + keys.counts.len());
+    for (row, count) in keys.counts.iter().enumerate() {
+        let scores = out.split_off_mut(..*count).expect("each key has a score");
+        tasks.extend(
+            scores
+                .chunks_mut(each)
+                .enumerate()
+                .map(|(at, out)| (row, at * each, out)),
+        );
     }
-    scores
+    pool::each(&mut tasks, |_, (row, first, out)| {
+        let mut page = Scratch::new(channels / LANES * PAGE);
+        let paired = &paired[*row * size..][..size];
+        let weights = &weights[*row * heads..][..heads];
+        for (first, out) in (*first..).step_by(PAGE).zip(out.chunks_mut(PAGE)) {
+            gather(isa, keys, *row, first..first + out.len(), 0, &mut page);
+            dispatch!(isa, simd => index_page(simd, isa, paired, weights, &page, out));
+        }
+    });
 }
 
-/// The products of each key with up to [`LANES`] queries.
-fn products(isa: Isa, queries: &[f32], keys: &[&[f32]]) -> Vec<Lanes> {
-    let width = keys[0].len();
-    let mut channels = vec![[0.0; LANES]; width];
-    for (head, query) in queries.chunks_exact(width).enumerate() {
-        channels
-            .iter_mut()
-            .zip(query)
-            .for_each(|(lanes, x)| lanes[head] = *x);
+impl Keys<'_, '_> {
+    /// The keys of a row in f32, `[count, width]`.
+    pub fn widened(&self, row: usize) -> Vec<f32> {
+        let mut all = Vec::new();
+        for key in 0..self.counts[row] {
+            match (self.get)(row, key) {
+                Key::F16(key) => all.extend(key.iter().map(|x| x.to_f32())),
+                Key::F32(key) => all.extend(key),
+            }
+        }
+        all
     }
-    let mut out = vec![[0.0; LANES]; keys.len()];
-    dispatch!(isa, simd => multiply_all(simd, &channels, keys, &mut out));
-    out
 }
 
-#[inline(always)]
-fn multiply_all<S: Simd>(simd: S, channels: &[Lanes], keys: &[&[f32]], out: &mut [Lanes]) {
-    let count = if S::SUMS >= WIDE_KEYS {
-        WIDE_KEYS
+/// Fills the pages and the queries of all rows.
+fn gather_all(isa: Isa, shape: Latent, queries: &[f32], keys: Keys<'_, '_>, rows: &mut [Row<'_>]) {
+    let vectors = shape.width.div_ceil(LANES);
+    let band = if pool::threads() > 2 {
+        GATHERED
     } else {
-        SUMS
+        vectors
     };
-    for (keys, out) in keys.chunks(count).zip(out.chunks_mut(count)) {
-        if const { S::SUMS >= WIDE_KEYS } {
-            multiply::<S, WIDE_KEYS>(simd, channels, keys, out);
-        } else {
-            multiply::<S, SUMS>(simd, channels, keys, out);
+    let mut tasks = Vec::with_capacity(2 * pool::threads());
+    let queries = queries.chunks(shape.heads * shape.width);
+    for (row, (own, queries)) in rows.iter_mut().zip(queries).enumerate() {
+        for (page, lines) in own.keys.chunks_mut(vectors * PAGE).enumerate() {
+            let bands = lines.chunks_mut(band * PAGE).enumerate();
+            tasks.extend(bands.map(|(at, lines)| (Source::Page { row, page }, at, lines)));
+        }
+        let tiles = queries.chunks(LANES * shape.width);
+        for (tile, lines) in tiles.zip(own.queries.chunks_mut(vectors * LANES)) {
+            let bands = lines.chunks_mut(band * LANES).enumerate();
+            tasks.extend(bands.map(|(at, lines)| (Source::Tile(tile), at, lines)));
         }
     }
+    pool::each(&mut tasks, |_, (source, at, lines)| {
+        let channel = *at * band * LANES;
+        match *source {
+            Source::Page { row, page } => {
+                let numbers = page * PAGE..keys.counts[row].min((page + 1) * PAGE);
+                gather(isa, keys, row, numbers, channel, lines);
+            }
+            Source::Tile(tile) => {
+                pair_up(tile, shape.width, channel, lines);
+            }
+        }
+    });
 }
 
-#[inline(always)]
-fn multiply<S: Simd, const KEYS: usize>(
-    simd: S,
-    channels: &[Lanes],
-    keys: &[&[f32]],
-    out: &mut [Lanes],
-) {
-    // The last key stands in for missing ones.
-    let keys: [&[f32]; KEYS] = from_fn(|key| &keys[key.min(keys.len() - 1)][..channels.len()]);
-    let mut sums = [simd.splat(0.0); KEYS];
-    for (channel, queries) in channels.iter().enumerate() {
-        let queries = simd.load(queries);
-        for (sum, key) in sums.iter_mut().zip(keys) {
-            *sum = simd.fused(simd.splat(key[channel]), queries, *sum);
+/// Computes the weights of each page for each tile.
+fn weigh_all(isa: Isa, shape: Latent, counts: &[usize], rows: &mut [Row<'_>]) {
+    let vectors = shape.width.div_ceil(LANES);
+    let mut tasks = Vec::with_capacity(pool::threads());
+    for (row, count) in rows.iter_mut().zip(counts) {
+        let mut weights = row.weights.chunks_mut(WEIGHTS);
+        for (page, keys) in row.keys.chunks(vectors * PAGE).enumerate() {
+            let count = PAGE.min(count - page * PAGE);
+            let tiles = row.queries.chunks(vectors * LANES).zip(&mut weights);
+            tasks.extend(tiles.map(|(queries, weights)| (queries, keys, count, weights)));
         }
     }
-    for (out, sum) in out.iter_mut().zip(sums) {
-        simd.store(sum, out);
-    }
+    pool::each(&mut tasks, |_, (queries, keys, count, weights)| {
+        score(isa, queries, keys, shape.scale, &mut weights[..*count]);
+        dispatch!(isa, _simd => {
+            let sums = softmax(&mut weights[..*count]);
+            weights[PAGE..].copy_from_slice(&sums);
+        });
+    });
 }
 
-#[inline(always)]
-fn softmax(logits: &mut [Lanes], scale: f32, sinks: Lanes) {
-    let (mut largest, mut sum) = (sinks, [0.0; LANES]);
-    for logits in logits.iter_mut() {
+impl Row<'_> {
+    /// The weighted values of a tile in a band of channels, and the sum of the weights.
+    #[inline(always)]
+    fn sum<S: Simd>(
+        &self,
+        simd: S,
+        shape: Latent,
+        count: usize,
+        tile: usize,
+        band: usize,
+        sinks: Lanes,
+    ) -> (Band, Lanes) {
+        let (tiles, vectors) = (shape.heads.div_ceil(LANES), shape.width.div_ceil(LANES));
+        let weights = self.weights.as_chunks::<WEIGHTS>().0;
+        let pages = self.keys.as_chunks::<PAGE>().0.chunks(vectors);
+        let mut largest = sinks;
+        for page in 0..pages.len() {
+            raise(&mut largest, &weights[page * tiles + tile][PAGE].0);
+        }
+
+        let mut weight = [0.0; LANES];
         for head in 0..LANES {
-            logits[head] *= scale;
-            largest[head] = largest[head].max(logits[head]);
+            weight[head] = exp(sinks[head] - largest[head]);
         }
-    }
-    for logits in logits.iter_mut().chain([&mut { sinks }]) {
-        for head in 0..LANES {
-            logits[head] = exp(logits[head] - largest[head]);
-            sum[head] += logits[head];
+        let mut sums = [[ZEROS; BAND]; LANES];
+        let mut scaled = [ZEROS; PAGE];
+        for (page, keys) in pages.enumerate() {
+            let [weights @ .., own_largest, own_weight] = &weights[page * tiles + tile];
+            let mut factors = [0.0; LANES];
+            for head in 0..LANES {
+                factors[head] = exp(own_largest.0[head] - largest[head]);
+                weight[head] += factors[head] * own_weight.0[head];
+            }
+            let scaled = &mut scaled[..PAGE.min(count - page * PAGE)];
+            for (scaled, weights) in scaled.iter_mut().zip(weights) {
+                let product =
+                    simd.fused(simd.load(&weights.0), simd.load(&factors), simd.splat(0.0));
+                simd.store(product, &mut scaled.0);
+            }
+            // The last vector stands in for a missing one.
+            let values = std::array::from_fn(|at| &keys[(band * BAND + at).min(vectors - 1)][..]);
+            mix(simd, scaled, values, &mut sums);
         }
-    }
-    for weights in logits {
-        *weights = from_fn(|head| weights[head] / sum[head]);
+        (sums, weight)
     }
 }
 
-/// The weighted sums of the values, `[heads, rank]`. Here the lanes are channels.
-#[inline(always)]
-fn mix<S: Simd>(simd: S, weights: &[Lanes], keys: &[&[f32]], rank: usize, out: &mut [f32]) {
-    let mut values = vec![[0.0; LANES]; keys.len()];
-    for channel in (0..rank).step_by(LANES) {
-        let mut sums = [[0.0; LANES]; LANES];
-        if const { S::SUMS >= LANES } && keys[0].len() >= channel + LANES {
-            // All heads fit into the registers, so each value is read only once, and needs no copy.
-            let values = keys.iter().map(|key| {
-                key[channel..]
-                    .first_chunk()
-                    .expect("all keys have the same width")
-            });
-            mix_heads::<S, 0, LANES>(simd, weights, values, &mut sums);
-        } else {
-            for (values, key) in values.iter_mut().zip(keys) {
-                *values = padded(&key[channel..]);
-            }
-            mix_heads::<S, 0, SUMS>(simd, weights, values.iter(), &mut sums);
-            if out.len() > SUMS * rank {
-                mix_heads::<S, SUMS, 5>(simd, weights, values.iter(), &mut sums);
-                mix_heads::<S, 11, 5>(simd, weights, values.iter(), &mut sums);
-            }
-        }
-        for (out, sum) in out.chunks_exact_mut(rank).zip(sums) {
-            match out[channel..].first_chunk_mut() {
-                Some(whole) => *whole = sum,
-                None => out[channel..].copy_from_slice(&sum[..rank - channel]),
-            }
-        }
-    }
-}
-
-#[inline(always)]
-fn mix_heads<'a, S: Simd, const FIRST: usize, const COUNT: usize>(
-    simd: S,
-    weights: &[Lanes],
-    values: impl Iterator<Item = &'a Lanes>,
-    out: &mut [Lanes; LANES],
+/// Fills a page, or its vectors from a `channel` on, with some keys of a row.
+fn gather(
+    isa: Isa,
+    keys: Keys<'_, '_>,
+    row: usize,
+    numbers: std::ops::Range<usize>,
+    channel: usize,
+    page: &mut [Line],
 ) {
-    let mut sums = [simd.splat(0.0); COUNT];
-    for (weights, values) in weights.iter().zip(values) {
-        let values = simd.load(values);
-        for (head, sum) in sums.iter_mut().enumerate() {
-            *sum = simd.fused(simd.splat(weights[FIRST + head]), values, *sum);
+    let page = page.as_chunks_mut::<PAGE>().0;
+    let mut found = [Key::F32(&[]); PAGE];
+    let found = &mut found[..numbers.len()];
+    dispatch!(isa, simd => {
+        for (key, number) in found.iter_mut().zip(numbers) {
+            *key = (keys.get)(row, number);
+            if let Key::F16(key) = key {
+                for at in (0..page.len().min(GATHERED)).step_by(2) {
+                    simd.soon(key.as_ptr().wrapping_add(channel + at * LANES));
+                }
+            }
+        }
+        for (place, key) in found.iter().enumerate() {
+            match key {
+                Key::F16(key) => widen(simd, &key[channel..], place, page),
+                Key::F32(key) => widen(simd, &key[channel..], place, page),
+            }
+        }
+    });
+}
+
+#[inline(always)]
+fn widen<S: Simd, T: Stored>(simd: S, key: &[T], place: usize, page: &mut [[Line; PAGE]]) {
+    let (vectors, tail) = key.as_chunks();
+    for (vector, lines) in vectors.iter().zip(&mut *page) {
+        simd.store(T::widen(simd, vector), &mut lines[place].0);
+    }
+    if let Some(lines) = page.get_mut(vectors.len()) {
+        let mut last = [T::ZERO; LANES];
+        last[..tail.len()].copy_from_slice(tail);
+        simd.store(T::widen(simd, &last), &mut lines[place].0);
+    }
+}
+
+#[inline(always)]
+fn index_page<S: Simd>(
+    simd: S,
+    isa: Isa,
+    queries: &[Line],
+    weights: &[f32],
+    page: &[Line],
+    out: &mut [f32],
+) {
+    let (mut products, mut sums) = ([ZEROS; PAGE], [ZEROS; PAGE]);
+    let products = &mut products[..out.len()];
+    for (queries, weights) in queries
+        .chunks(page.len() / PAGE * LANES)
+        .zip(weights.chunks(LANES))
+    {
+        score(isa, queries, page, 1.0, products);
+        let weights = simd.load(&padded(weights));
+        for (sum, products) in sums.iter_mut().zip(&*products) {
+            let mut positive = ZEROS.0;
+            raise(&mut positive, &products.0);
+            simd.store(
+                simd.fused(weights, simd.load(&positive), simd.load(&sum.0)),
+                &mut sum.0,
+            );
         }
     }
-    for (out, sum) in out[FIRST..].iter_mut().zip(sums) {
-        simd.store(sum, out);
+    // Each round halves the lanes of a key.
+    for round in 1..=LANES.ilog2() {
+        for at in 0..PAGE >> round {
+            simd.store(
+                simd.add_neighbours(&sums.as_chunks().0[at]),
+                &mut sums[at].0,
+            );
+        }
+    }
+    for (out, scores) in out.chunks_mut(LANES).zip(&sums) {
+        out.copy_from_slice(&scores.0[..out.len()]);
+    }
+}
+
+/// Multiplies a tile by the first keys of a page.
+fn score(isa: Isa, queries: &[Line], page: &[Line], factor: f32, out: &mut [Line]) {
+    dispatch!(isa, simd => {
+        let mut sums = [[ZEROS; 2]; PAGE];
+        multiply(simd, queries, page.as_chunks().0, out.len(), &mut sums, |_| ());
+        scale(simd, &sums, factor, out);
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::division;
+    use crate::tests::{isas, numbers};
+
+    /// No size is a whole number of vectors, and a key is gathered in two bands.
+    const SHAPE: Latent = Latent {
+        heads: 19,
+        width: 136,
+        rank: 70,
+        scale: 0.2,
+    };
+    const COUNTS: [usize; 3] = [2 * PAGE + 7, 1, PAGE];
+
+    /// The attention and the index scores of some rows.
+    fn run(isa: Isa, rows: std::ops::Range<usize>) -> [Vec<f32>; 2] {
+        let wide = numbers(200 * SHAPE.width, 1);
+        let narrow: Vec<_> = wide.iter().map(|x| f16::from_f32(*x)).collect();
+        let keys = Keys {
+            counts: &COUNTS[rows.clone()],
+            get: &|row, key| {
+                let at = (rows.start + row + key) * SHAPE.width;
+                match key {
+                    ..5 => Key::F32(&wide[at..][..SHAPE.width]),
+                    _ => Key::F16(&narrow[at..][..SHAPE.width]),
+                }
+            },
+        };
+        let own = |width| numbers(rows.end * width, 2).split_off(rows.start * width);
+        let (queries, sinks) = (own(SHAPE.heads * SHAPE.width), numbers(SHAPE.heads, 3));
+        let mut out = vec![f32::NAN; rows.len() * SHAPE.heads * SHAPE.rank];
+        attend(isa, SHAPE, &queries, keys, Some(&sinks), &mut out);
+        let mut scores = vec![f32::NAN; keys.counts.iter().sum()];
+        index_scores(isa, &queries, &own(SHAPE.heads), keys, &mut scores);
+        [out, scores]
+    }
+
+    #[test]
+    fn batches_threads_and_instruction_sets_give_the_same_bits() {
+        let alone = [0..1, 1..2, 2..3].map(|row| run(Isa::best(), row));
+        let expected = [0, 1].map(|part| alone.each_ref().map(|row| &row[part][..]).concat());
+        for isa in isas() {
+            for threads in [1, 3, 64] {
+                let (together, _) = division::record(threads, || run(isa, 0..3));
+                assert!(together == expected, "{isa:?}, {threads} threads");
+            }
+        }
     }
 }

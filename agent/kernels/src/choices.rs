@@ -155,13 +155,13 @@ impl Visit {
     }
 
     /// Records or replaces the scores of a row.
-    pub fn settle(&self, row: usize, mut scores: Vec<f32>) -> Vec<f32> {
+    pub fn settle(&self, row: usize, scores: &mut [f32]) {
         match &self.0 {
             Some((Mode::Record(all), place)) => {
                 let mut all = all.lock().expect("the step has not panicked");
                 let rows = all.0.entry(*place).or_default();
                 rows.resize(rows.len().max(row + 1), Vec::new());
-                rows[row].clone_from(&scores);
+                rows[row] = scores.to_vec();
             }
             Some((Mode::Follow(guide, rows), place)) => {
                 if let Some(expected) = guide.places.get(place) {
@@ -174,14 +174,6 @@ impl Visit {
             }
             None => {}
         }
-        scores
-    }
-
-    /// Like [`Visit::settle`], for `[rows, width]`.
-    pub fn settle_rows(&self, scores: &[f32], width: usize) -> Vec<f32> {
-        let rows = scores.chunks_exact(width).enumerate();
-        rows.flat_map(|(row, scores)| self.settle(row, scores.to_vec()))
-            .collect()
     }
 }
 
@@ -204,7 +196,13 @@ mod tests {
 
     #[test]
     fn only_a_score_near_the_reference_is_replaced() {
-        let route = |scores: &[f32]| Visit::of(Chooser::Router).settle_rows(scores, 2);
+        let route = |scores: &[f32]| {
+            let (visit, mut scores) = (Visit::of(Chooser::Router), scores.to_vec());
+            for (row, scores) in scores.chunks_mut(2).enumerate() {
+                visit.settle(row, scores);
+            }
+            scores
+        };
         let (_, scores) = Scores::record(|| route(&[1.0, 2.0, 9.9, 10.0]));
         let follower = Follower::new(&scores, 0.1, Device::Cpu);
         assert_eq!(follower.step(&[1], || route(&[10.2, 8.0])), [9.9, 8.0]);

@@ -12,10 +12,12 @@ use izar_common::image::is_placeholder;
 use izar_formats::model::config::{self, Scoring};
 
 use crate::choices::{Chooser, Visit};
+use crate::cpu::division::Part;
 use crate::cpu::memory::{room, spare};
+use crate::cpu::pool;
 #[cfg(feature = "gpu")]
 use crate::cuda;
-use crate::host::{largest, sigmoid, softmax};
+use crate::host::{add_scaled, largest, sigmoid, softmax};
 use crate::{Backend, Input, Linear, Mlp, Ops, cpu, values};
 
 /// The experts of a layer.
@@ -85,13 +87,17 @@ impl Experts {
 
     /// Computes the block and adds it to `residual`. Both `x` and `residual` are `[rows, hidden]`.
     pub fn forward_onto(&self, ops: &Ops, x: Input, residual: Tensor<2>) -> Tensor<2> {
+        let _part = Part::Experts.enter();
         let sum = match &self.routed {
             Routed::Host(blocks) => {
-                let (shape, rows) = (residual.dims(), values(x.clone().into_tensor()));
-                let mut sum = blocks.sum(ops, &rows, &self.router.apply(ops, &rows), &[]);
-                sum.iter_mut()
-                    .zip(values(residual))
-                    .for_each(|(sum, x)| *sum += x);
+                let shape = residual.dims();
+                let inputs = [x.clone().into_tensor(), residual].map(cpu::primitive);
+                let [rows, residual] = inputs.each_ref().map(cpu::slice);
+                let mut sum = blocks.sum(ops, rows, self.router.apply(ops, rows), &[]);
+                pool::chunks(&mut sum, shape[1], |row, sum| {
+                    add_scaled(sum, 1.0, &residual[row * shape[1]..]);
+                });
+                inputs.into_iter().for_each(cpu::done);
                 ops.tensor(sum, shape)
             }
             #[cfg(feature = "gpu")]
@@ -104,10 +110,11 @@ impl Experts {
 
     /// Computes the block for `x`, `[tokens, hidden]`, in host memory.
     pub fn forward(&self, ops: &Ops, x: Vec<f32>, tokens: &[Token]) -> Vec<f32> {
+        let _part = Part::Experts.enter();
         let shape = [tokens.len(), x.len() / tokens.len()];
         match &self.routed {
             Routed::Host(blocks) => {
-                let sum = blocks.sum(ops, &x, &self.router.apply(ops, &x), tokens);
+                let sum = blocks.sum(ops, &x, self.router.apply(ops, &x), tokens);
                 values(self.shared_onto(ops, ops.tensor(x, shape).into(), ops.tensor(sum, shape)))
             }
             #[cfg(feature = "gpu")]
@@ -192,14 +199,14 @@ impl Routed {
 impl Blocks {
     /// The weighted sum of each row's experts. Only a layer with a table or two biases needs the
     /// `tokens`.
-    fn sum(&self, ops: &Ops, x: &[f32], logits: &[f32], tokens: &[Token]) -> Vec<f32> {
+    fn sum(&self, ops: &Ops, x: &[f32], mut logits: Vec<f32>, tokens: &[Token]) -> Vec<f32> {
         let rule = &self.rule;
-        let logits = &Visit::of(Chooser::Router).settle_rows(logits, rule.count)[..];
+        let visit = Visit::of(Chooser::Router);
         let hidden = x.len() * rule.count / logits.len();
-        // For each expert, the rows that use it and their weights.
-        let mut users = vec![Vec::new(); rule.count];
-        for (row, logits) in logits.chunks_exact(rule.count).enumerate() {
-            let chosen = match &self.table {
+        let rows = logits.chunks_exact_mut(rule.count).enumerate();
+        let chosen = pool::map(rows, |(row, logits)| {
+            visit.settle(row, logits);
+            match &self.table {
                 Some(table) => {
                     let fixed = &table[tokens[row] as usize * rule.per_token..][..rule.per_token];
                     weigh(
@@ -218,7 +225,13 @@ impl Blocks {
                     });
                     choose(rule, bias, logits)
                 }
-            };
+            }
+        });
+        spare(logits);
+
+        // For each expert, the rows that use it and their weights.
+        let mut users = vec![Vec::new(); rule.count];
+        for (row, chosen) in chosen.into_iter().enumerate() {
             for (expert, weight) in chosen {
                 users[expert].push((row, weight));
             }
@@ -235,7 +248,7 @@ impl Blocks {
         users: &[Vec<(usize, f32)>],
     ) -> Vec<f32> {
         let mut sum = room(x.len());
-        sum.fill(0.0);
+        pool::chunks(&mut sum, hidden, |_, sum| sum.fill(0.0));
         let used = self
             .experts
             .iter()

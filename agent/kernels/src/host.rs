@@ -6,8 +6,9 @@
 pub mod entries;
 pub mod streams;
 
-use super::cpu::isa::LANES;
+use super::cpu::isa::{Isa, LANES};
 use super::cpu::rows::total;
+use super::cpu::select;
 
 /// The sines and cosines of one position, for pairs of neighbouring channels.
 #[derive(Debug, Clone)]
@@ -92,15 +93,7 @@ pub fn softmax(logits: &[f32]) -> Vec<f32> {
 /// Returns the indexes of the `count` largest values, in ascending order. Among equals the lowest index
 /// wins, and NaN comes last.
 pub fn largest(values: &[f32], count: usize) -> Vec<usize> {
-    let mut order: Vec<usize> = (0..values.len()).collect();
-    // Adding 0.0 turns -0.0 into 0.0.
-    let key = |i: &usize| values[*i].max(f32::NEG_INFINITY) + 0.0;
-    if count < order.len() {
-        order.select_nth_unstable_by(count, |a, b| key(b).total_cmp(&key(a)).then(a.cmp(b)));
-        order.truncate(count);
-        order.sort_unstable();
-    }
-    order
+    select::largest(Isa::best(), values, count)
 }
 
 #[cfg(test)]

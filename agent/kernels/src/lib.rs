@@ -47,6 +47,7 @@ pub use cpu::attention::{Grouped, Latent, Span, TOKENS};
 use cpu::isa::Isa;
 use cpu::pack::Packed;
 pub use cpu::pack::{Format, Row};
+use cpu::sparse::{Key, Keys};
 pub use cpu::{CacheFormat, HeadNorms};
 pub use draw::{Draw, Edit};
 pub use izar_cpu as cpu;
@@ -59,7 +60,7 @@ pub use steps::Steps;
 
 /// The version of the CPU's kernels, part of the numerics id. Increase it with every change that affects
 /// results, even in the last bit.
-pub const KERNELS: u32 = 5;
+pub const KERNELS: u32 = 6;
 
 /// The same for cards, so that a change to their kernels leaves the id of CPUs as it is.
 pub const CARD_KERNELS: u32 = 5;
@@ -418,24 +419,24 @@ impl Ops {
         sinks: Option<&[f32]>,
         out: &mut [f32],
     ) {
-        let with_burn = || reference::attend_chosen(shape, queries, keys, sinks, &self.device);
-        match &self.backend {
-            Backend::Reference => out.copy_from_slice(&with_burn()),
-            Backend::Cpu(isa) => cpu::sparse::attend(*isa, shape, queries, keys, sinks, out),
-            #[cfg(feature = "gpu")]
-            Backend::Card(_) => out.copy_from_slice(&with_burn()),
-        }
+        let keys = Keys {
+            counts: &[keys.len()],
+            get: &|_, key| Key::F32(keys[key]),
+        };
+        self.attend_rows(shape, queries, keys, sinks, out);
     }
 
     /// An indexer's score of each key for one token: `Σ weight · relu(query · key)` over its heads. `queries` is
     /// `[heads, dim]`, `weights` is `[heads]`, and `keys` is `[count, dim]`.
     pub fn index_scores(&self, queries: &[f32], weights: &[f32], keys: &[f32]) -> Vec<f32> {
-        match &self.backend {
-            Backend::Reference => reference::index_scores(queries, weights, keys, &self.device),
-            Backend::Cpu(isa) => cpu::sparse::index_scores(*isa, queries, weights, keys),
-            #[cfg(feature = "gpu")]
-            Backend::Card(_) => reference::index_scores(queries, weights, keys, &self.device),
-        }
+        let dim = queries.len() / weights.len();
+        let mut scores = vec![0.0; keys.len() / dim];
+        let keys = Keys {
+            counts: &[scores.len()],
+            get: &|_, key| Key::F32(&keys[key * dim..][..dim]),
+        };
+        self.score_rows(queries, weights, keys, &mut scores);
+        scores
     }
 
     /// Latent attention in its absorbed form: stores `new`, `[rows, width]`, and attends `queries`,

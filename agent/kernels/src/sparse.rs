@@ -1,26 +1,23 @@
 //! Sparse attention: an indexer scores all cached keys cheaply, and a token attends to the best of them.
 //!
-//! [`Entries`] and [`Indexer`] also serve [`Ops::attend_windowed`]. Many scores are exactly zero, so
+//! [`Entries`] and [`Indexer`] also serve windowed attention. Many scores are exactly zero, so
 //! ties are common; the lowest position wins. Source: DeepSeek-V3.2 (2025), section 2.1.
 
-mod windowed;
+mod visible;
 
 use burn::tensor::{Tensor, s};
 use half::f16;
 use half::slice::HalfFloatSliceExt;
 use izar_formats::model::config;
 
-use crate::choices;
-use crate::cpu::memory::{room, spare, zeros};
-use crate::cpu::pool;
+use crate::cpu::division::Part;
+use crate::cpu::memory::{spare, zeros};
+use crate::cpu::sparse::Key;
 #[cfg(feature = "gpu")]
 use crate::cuda;
 use crate::host::largest;
 use crate::{Backend, CacheFormat, Input, Latent, LayerNorm, Linear, Ops, Plan, TOKENS, values};
-pub use windowed::Visible;
-
-/// Keys that are scored at once, so that they stay in the processor's cache.
-const PAGE: usize = 384;
+pub use visible::{Among, Visible};
 
 /// A paged cache with one entry for every `ratio` tokens. An entry lies in the block of its
 /// last token, because the earlier blocks may be shared.
@@ -146,37 +143,21 @@ impl Entries {
         }
     }
 
-    /// Returns `[entries, width]`. Not on a card.
-    fn gather(&self, blocks: &[u32], entries: &[usize]) -> Vec<f32> {
-        let mut rows = room(entries.len() * self.width);
-        for (row, entry) in rows.chunks_exact_mut(self.width).zip(entries) {
-            let at = Self::slot(self.ratio, blocks, *entry) * self.width;
-            match &self.numbers {
-                Numbers::F16(numbers) => numbers[at..][..self.width].convert_to_f32_slice(row),
-                Numbers::F32(numbers) => row.copy_from_slice(&numbers[at..][..self.width]),
-                #[cfg(feature = "gpu")]
-                Numbers::Card(_) => unreachable!("a card reads its entries itself"),
-            }
+    /// An entry of a sequence with these `blocks`. Not on a card.
+    fn get(&self, blocks: &[u32], entry: usize) -> Key<'_> {
+        // With a constant ratio there are no divisions, which take a third as long as scoring the entry.
+        let slot = match self.ratio {
+            1 => Self::slot(1, blocks, entry),
+            2 => Self::slot(2, blocks, entry),
+            4 => Self::slot(4, blocks, entry),
+            ratio => Self::slot(ratio, blocks, entry),
+        };
+        match &self.numbers {
+            Numbers::F16(numbers) => Key::F16(&numbers[slot * self.width..][..self.width]),
+            Numbers::F32(numbers) => Key::F32(&numbers[slot * self.width..][..self.width]),
+            #[cfg(feature = "gpu")]
+            Numbers::Card(_) => unreachable!("a card reads its entries itself"),
         }
-        rows
-    }
-
-    /// Scores entries for one token; see [`Ops::index_scores`].
-    fn scores(
-        &self,
-        ops: &Ops,
-        blocks: &[u32],
-        entries: &[usize],
-        queries: &[f32],
-        weights: &[f32],
-    ) -> Vec<f32> {
-        let mut scores = vec![0.0; entries.len()];
-        pool::chunks(&mut scores, PAGE, |page, scores| {
-            let keys = self.gather(blocks, &entries[page * PAGE..][..scores.len()]);
-            scores.copy_from_slice(&ops.index_scores(queries, weights, &keys));
-            spare(keys);
-        });
-        scores
     }
 
     /// Where an entry of a sequence with these `blocks` lies.
@@ -241,25 +222,25 @@ impl SparseLatent {
         chosen: &[Vec<usize>],
         plan: &Plan,
     ) -> Tensor<3> {
-        let shape @ Latent {
-            heads, width, rank, ..
-        } = self.shape;
-        let (places, queries) = (places(plan), values(queries));
+        let (shape, places, queries) = (self.shape, places(plan), values(queries));
         self.latents.put(&places, &values(new));
-        let (mut out, latents) = (room(places.len() * heads * rank), &self.latents);
-        pool::chunks(&mut out, heads * rank, |row, out| {
-            let gathered = latents.gather(places[row].0, &chosen[row]);
-            let keys: Vec<_> = gathered.chunks_exact(width).collect();
-            ops.attend_chosen(
-                shape,
-                &queries[row * heads * width..][..heads * width],
-                &keys,
-                None,
-                out,
-            );
-            spare(gathered);
-        });
-        ops.tensor(out, [places.len(), heads, rank])
+        let rows = places
+            .iter()
+            .zip(chosen)
+            .map(|((blocks, _), chosen)| Visible {
+                window: &[],
+                blocks,
+                entries: Among::Listed(chosen),
+            });
+        let out = ops.attend_visible(
+            shape,
+            &queries,
+            None,
+            Some(&self.latents),
+            &Vec::from_iter(rows),
+        );
+        spare(queries);
+        ops.tensor(out, [places.len(), shape.heads, shape.rank])
     }
 
     pub fn bytes(&self) -> usize {
@@ -296,6 +277,7 @@ impl Chooser {
 
     fn choose_on_host(&mut self, ops: &Ops, [x, low_rank]: [Input; 2], plan: &Plan) -> Choice {
         let config::Indexer { heads, dim, top_k } = self.indexer.shape;
+        let _part = Part::Indexer.enter();
         let (places, rotary) = (places(plan), self.rotary);
         // Unlike the attention itself, the indexer rotates its first channels.
         let rotated = |x: Tensor<2>, heads: usize| {
@@ -315,20 +297,24 @@ impl Chooser {
 
         let queries = rotated(self.indexer.query.forward(low_rank), heads);
         let weights = values(self.indexer.weights.forward(x));
-        let (mut chosen, keys) = (vec![Vec::new(); places.len()], &self.keys);
-        let visit = choices::Visit::of(choices::Chooser::Indexer);
-        pool::each(&mut chosen, |row, chosen| {
-            let (blocks, position) = places[row];
-            *chosen = (0..=position).collect();
-            if chosen.len() > top_k {
-                let queries = &queries[row * heads * dim..][..heads * dim];
-                let weights = &weights[row * heads..][..heads];
-                let scores = keys.scores(ops, blocks, chosen, queries, weights);
-                let scores = visit.settle(row, scores);
-                *chosen = largest(&scores, top_k);
-                chosen.shrink_to_fit();
-            }
+        // A row that keeps all of its positions needs no scores.
+        let rows = places.iter().map(|&(blocks, position)| {
+            (
+                blocks,
+                Among::First(if position < top_k { 0 } else { position + 1 }),
+            )
         });
+        let choose = |row: usize, scores: &[f32]| match scores {
+            [] => (0..=places[row].1).collect(),
+            _ => largest(scores, top_k),
+        };
+        let chosen = ops.score_entries(
+            &self.keys,
+            &queries,
+            &weights,
+            &Vec::from_iter(rows),
+            choose,
+        );
         Choice::Host(chosen)
     }
 }

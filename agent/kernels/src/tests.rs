@@ -204,6 +204,7 @@ fn any_number_of_heads_and_chosen_keys_agrees_with_the_reference() {
         (7, 6, 40, 40),
         (16, 13, 48, 32),
         (37, 50, 24, 17),
+        (5, 200, 150, 70),
     ] {
         let (queries, keys, sinks) = (
             numbers(heads * width),

@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use burn::tensor::Tensor;
 use izar_common::chat::Token;
+use izar_common::wire::agent::Activations;
 use izar_formats::model::config::Config;
 use izar_formats::model::weights::Source;
 use izar_kernels::sparse::Entries;
@@ -187,7 +188,7 @@ impl Loading<'_> {
             inputs,
             |output| Row::F32(&rows[output * inputs..][..inputs]),
             None,
-            1,
+            1 + usize::from(self.options.activations == Activations::Int16),
         )
     }
 

@@ -126,8 +126,8 @@ struct Row<'a> {
     angles: [Angles; 2],
     /// The entries that the last indexer has chosen; `None` means all.
     chosen: Option<Vec<usize>>,
-    /// The entries that later indexers may choose from; `None` means all.
-    candidates: Option<Vec<usize>>,
+    /// The blocks of entries that later indexers may choose from, and their size; `None` means all.
+    candidates: Option<(Vec<usize>, usize)>,
     /// The means of its streams that draft layers read, on a CPU.
     tapped: Vec<f32>,
 }

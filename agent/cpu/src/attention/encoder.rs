@@ -45,16 +45,14 @@ pub fn encode(isa: Isa, shape: Grouped, qkv: &[f32], lengths: &[usize], out: &mu
         };
         let mut row = 0;
         while row < count {
-            let queries = (row..count.min(row + QUERIES)).map(|row| Query {
-                query: &held.queries[row * shape.dim..][..shape.dim],
-                visible: count,
-                share: 0.0,
+            let queries = (row..count.min(row + QUERIES)).map(|row| {
                 // SAFETY: a head of a row belongs to one task, and is taken once.
-                out: unsafe { out.part((first + row) * width + head * shape.dim, shape.dim) },
+                let out = unsafe { out.part((first + row) * width + head * shape.dim, shape.dim) };
+                Query::new(&held.queries[row * shape.dim..][..shape.dim], count, out)
             });
-            let queries: Vec<Query<'_>> = queries.collect();
+            let mut queries: Vec<Query<'_>> = queries.collect();
             row += queries.len();
-            source.attend(isa, queries);
+            source.attend(isa, &mut queries);
         }
     });
 }

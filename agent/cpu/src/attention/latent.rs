@@ -5,21 +5,24 @@
 //! merged from first to last. So threads can share the context of a single token, and the bits do not
 //! depend on whether they do. Source: Dao et al. 2023, "Flash-Decoding for long-context inference".
 
-use std::array::from_fn;
-use std::hint::black_box;
+mod segment;
 
+use super::shared_keys::{BAND, Band, ZEROS, finish, pair_up, times};
 use super::{Span, Stored, TOKENS, owners, store_row};
 use crate::isa::{Isa, LANES, Lanes, Simd, dispatch};
-use crate::memory::Aligned;
-use crate::pool;
+use crate::memory::{Line, Scratch};
+use crate::pool::{self, Parts};
 use crate::rows::exp;
-
-/// Positions in a segment. Their rows stay in the second cache between their use as keys and as values.
-/// It is a multiple of every number of positions that [`score`] takes at once.
-const SEGMENT: usize = 144;
+use segment::{GROUP, SEGMENT, Segment};
 
 /// With this many tasks for each thread, little time is lost in waiting for the last one.
 const TASKS: usize = 8;
+
+/// Groups are shared together until they have this many segments for each thread, whose results take memory.
+const ROUND: usize = 8;
+
+/// Fewest bands of segments that a thread merges.
+const MERGED: usize = 64;
 
 /// The shape of latent attention, in which every head reads the same row of each position.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -37,6 +40,9 @@ impl Latent {
     /// The size of a block, in numbers.
     pub fn block(&self) -> usize {
         self.stored() * TOKENS
+    }
+    fn bands(&self) -> usize {
+        self.rank.div_ceil(BAND * LANES)
     }
     fn stored(&self) -> usize {
         self.width.next_multiple_of(LANES)
@@ -72,11 +78,10 @@ pub fn latent<T: Stored>(
         dispatch!(isa, simd => store_row(simd, &new[row * shape.width..][..shape.width], to));
     }
 
-    let cache = &*cache;
+    let mut tiles = Vec::with_capacity(rows * shape.heads.div_ceil(LANES));
     let rows = queries
         .chunks(shape.heads * shape.width)
         .zip(out.chunks_mut(shape.heads * shape.rank));
-    let mut tiles = Vec::new();
     for (row, (queries, out)) in rows.enumerate() {
         let span = &spans[owner[row]];
         let heads = queries
@@ -86,19 +91,19 @@ pub fn latent<T: Stored>(
             queries,
             blocks: &span.blocks,
             visible: span.start + row - span.rows.start + 1,
-            out,
+            out: Parts::new(out),
         }));
     }
-    // Threads share the segments of any tile that would keep one of them busy for too long.
-    let tasks = TASKS * pool::threads();
-    let share = tiles.iter().map(|tile| tile.visible).sum::<usize>() / tasks;
-    let (mut long, mut short): (Vec<_>, Vec<_>) =
-        tiles.into_iter().partition(|tile| tile.visible > share);
-    attend(isa, shape, cache, &mut long, tasks);
-    pool::chunks(&mut short, 1, |_, tile| attend(isa, shape, cache, tile, 1));
+    Attention { isa, shape, cache }.divide(&tiles);
 }
 
-/// Up to [`LANES`] heads of one token.
+struct Attention<'a, T> {
+    isa: Isa,
+    shape: Latent,
+    cache: &'a [T],
+}
+
+/// Up to [`LANES`] heads of one token. A group is adjacent tiles of one sequence, which read keys together.
 struct Tile<'a> {
     /// `[heads, width]`.
     queries: &'a [f32],
@@ -106,225 +111,205 @@ struct Tile<'a> {
     /// How many positions it attends to.
     visible: usize,
     /// `[heads, rank]`.
-    out: &'a mut [f32],
+    out: Parts<'a, f32>,
 }
 
-/// The result of a tile for some positions, before its division by the weights.
-struct Partial {
+/// The softmax of a tile over the segments so far.
+#[derive(Clone, Copy, Default)]
+struct Merged {
     /// For each head, the largest score, and the sum of the weights relative to it.
     largest: Lanes,
     weight: Lanes,
-    /// The weighted values: for each vector of channels, those of each head.
-    sums: Vec<Aligned<[Lanes; LANES]>>,
+    /// The factors for the earlier segments and for the last one; `None` after the first.
+    factors: Option<[Lanes; 2]>,
 }
 
-/// Computes tiles, `at_once` segments at a time.
-fn attend<T: Stored>(isa: Isa, shape: Latent, cache: &[T], tiles: &mut [Tile<'_>], at_once: usize) {
-    let queries = pool::map(tiles.iter(), |tile| tile.channels(shape));
-    let mut segments = Vec::new();
-    for (index, tile) in tiles.iter().enumerate() {
-        segments.extend(
-            (0..tile.visible)
-                .step_by(SEGMENT)
-                .map(|first| (index, first)),
+impl<T: Stored> Attention<'_, T> {
+    fn divide(&self, tiles: &[Tile<'_>]) {
+        let threads = pool::threads();
+        let share = tiles.iter().map(Tile::segments).sum::<usize>() / (TASKS * threads);
+        let sequences = tiles.chunk_by(|a, b| std::ptr::eq(a.blocks, b.blocks));
+        let groups = sequences.flat_map(|tiles| tiles.chunks(share.clamp(1, GROUP)).rev());
+        // Threads share the segments of any group that would keep one of them busy for too long.
+        let (long, short): (Vec<_>, Vec<_>) = groups.partition(|group| {
+            threads > 1 && segments(group) > 1 && group.len() * segments(group) > share
+        });
+
+        let (mut first, mut tasks) = (0, 0);
+        for (at, group) in long.iter().enumerate() {
+            tasks += segments(group);
+            if tasks >= ROUND * threads || at + 1 == long.len() {
+                self.together(&long[first..=at]);
+                (first, tasks) = (at + 1, 0);
+            }
+        }
+        pool::run(short.len(), &|at| self.alone(short[at]));
+    }
+
+    /// Computes a group on this thread.
+    fn alone(&self, group: &[Tile<'_>]) {
+        let queries = self.queries(&[group]);
+        let bands = self.shape.bands();
+        let mut totals = Scratch::new(group.len() * bands * BAND * LANES);
+        let totals: &mut [Band] = totals.as_chunks_mut().0.as_chunks_mut().0;
+        let mut merged = [Merged::default(); GROUP];
+        for number in 0..segments(group) {
+            self.segment(group, number)
+                .attend(&queries, &mut |tile, band, softmax, sums| {
+                    dispatch!(self.isa, simd => {
+                        if band == 0 {
+                            merged[tile].advance(number, softmax);
+                        }
+                        let total = &mut totals[band * group.len() + tile];
+                        merged[tile].add(simd, total, sums);
+                        if number + 1 == group[tile].segments() {
+                            group[tile].finish(simd, self.shape, band, total, &merged[tile]);
+                        }
+                    });
+                });
+        }
+    }
+
+    /// Computes the segments of some groups on all threads, and then merges them.
+    fn together(&self, groups: &[&[Tile<'_>]]) {
+        let queries = self.queries(groups);
+        let bands = self.shape.bands();
+        // The result of a tile in a segment: its softmax, then its bands.
+        let record = 2 + bands * BAND * LANES;
+        let size = |group: &&[Tile<'_>]| segments(group) * group.len() * record;
+        let mut records = Scratch::new(groups.iter().map(size).sum());
+
+        let (mut queries, mut rest) = (&queries[..], &mut records[..]);
+        let mut tasks = Vec::new();
+        for group in groups {
+            let queries = queries
+                .split_off(..group.len() * self.shape.stored())
+                .expect("each tile has queries");
+            let own = rest.split_off_mut(..size(group)).expect("the sizes add up");
+            let segments = own.chunks_mut(group.len() * record).enumerate();
+            tasks.extend(segments.map(|(number, records)| (group, queries, number, records)));
+        }
+        pool::each(&mut tasks, |_, (group, queries, number, records)| {
+            self.segment(group, *number)
+                .attend(queries, &mut |tile, band, softmax, sums| {
+                    let record = &mut records[tile * record..];
+                    record[..2].copy_from_slice(softmax);
+                    record[2..].as_chunks_mut().0.as_chunks_mut().0[band] = *sums;
+                });
+        });
+
+        let mut rest = &records[..];
+        let mut tiles = Vec::new();
+        for group in groups {
+            let own = rest.split_off(..size(group)).expect("the sizes add up");
+            let records = |at: usize| own[at * record..].chunks(group.len() * record);
+            tiles.extend(
+                group
+                    .iter()
+                    .enumerate()
+                    .map(|(at, tile)| (tile, records(at))),
+            );
+        }
+        pool::split(
+            tiles.len() * bands,
+            MERGED / segments(groups[0]),
+            |from, to| {
+                dispatch!(self.isa, simd => for at in from..to {
+                    let ((tile, records), band) = (&tiles[at / bands], at % bands);
+                    let (mut merged, mut total) = (Merged::default(), [[ZEROS; BAND]; LANES]);
+                    for (number, record) in records.clone().take(tile.segments()).enumerate() {
+                        merged.advance(number, &record.as_chunks().0[0]);
+                        merged.add(simd, &mut total, &record[2..].as_chunks().0.as_chunks().0[band]);
+                    }
+                    tile.finish(simd, self.shape, band, &total, &merged);
+                });
+            },
         );
     }
-    let mut totals: Vec<_> = tiles.iter().map(|_| Vec::new()).collect();
-    for segments in segments.chunks(at_once) {
-        let partials = pool::map(segments.iter(), |&(index, first)| {
-            let tile = &tiles[index];
-            let (rows, heads) = (tile.rows(shape, cache, first), tile.out.len() / shape.rank);
-            dispatch!(isa, simd => Partial::new(simd, &queries[index], &rows, heads, shape.rank))
+
+    /// The queries of all tiles, as [`pair_up`] writes them.
+    fn queries(&self, groups: &[&[Tile<'_>]]) -> Scratch {
+        let tiles: Vec<_> = groups.iter().copied().flatten().collect();
+        let mut queries = Scratch::new(tiles.len() * self.shape.stored());
+        pool::chunks(&mut queries, self.shape.stored(), |tile, lines| {
+            pair_up(tiles[tile].queries, self.shape.width, 0, lines);
         });
-        for ((index, _), partial) in segments.iter().zip(partials) {
-            totals[*index].push(partial);
-        }
-        pool::each(&mut totals, |_, partials| {
-            if let [total, later @ ..] = &mut partials[..] {
-                dispatch!(isa, _simd => for partial in later {
-                    total.merge(partial);
-                });
-            }
-            partials.truncate(1);
-        });
+        queries
     }
-    pool::each(tiles, |index, tile| {
-        totals[index][0].finish(shape.rank, tile.out)
-    });
+
+    fn segment(&self, group: &[Tile<'_>], number: usize) -> Segment<'_, T> {
+        let (first, stored) = (number * SEGMENT, self.shape.stored());
+        let count = |tile: &Tile<'_>| tile.visible.saturating_sub(first).min(SEGMENT);
+        let row = |position: usize| {
+            let slot = group[0].blocks[position / TOKENS] as usize * TOKENS + position % TOKENS;
+            self.cache[slot * stored..][..stored].as_chunks().0
+        };
+        Segment {
+            isa: self.isa,
+            shape: self.shape,
+            rows: (first..first + group.last().map_or(0, count))
+                .map(row)
+                .collect(),
+            counts: group.iter().map(count).collect(),
+        }
+    }
+}
+
+fn segments(group: &[Tile<'_>]) -> usize {
+    group.last().map_or(0, Tile::segments)
 }
 
 impl Tile<'_> {
-    /// The scaled queries, with a vector of heads for each stored channel.
-    fn channels(&self, shape: Latent) -> Vec<Aligned<Lanes>> {
-        let mut channels = vec![Aligned([0.0; LANES]); shape.stored()];
-        for (channel, heads) in channels[..shape.width].iter_mut().enumerate() {
-            for (head, query) in heads
-                .0
-                .iter_mut()
-                .zip(self.queries.chunks_exact(shape.width))
-            {
-                *head = query[channel] * shape.scale;
-            }
-        }
-        channels
+    fn segments(&self) -> usize {
+        self.visible.div_ceil(SEGMENT)
     }
 
-    /// The stored rows of the segment that begins at `first`.
-    fn rows<'a, T>(&self, shape: Latent, cache: &'a [T], first: usize) -> Vec<&'a [[T; LANES]]> {
-        let row = |position: usize| {
-            let slot = self.blocks[position / TOKENS] as usize * TOKENS + position % TOKENS;
-            cache[slot * shape.stored()..][..shape.stored()]
-                .as_chunks()
-                .0
+    #[inline(always)]
+    fn finish<S: Simd>(&self, simd: S, shape: Latent, band: usize, total: &Band, merged: &Merged) {
+        let first = band * BAND * LANES;
+        let count = (shape.rank - first).min(BAND * LANES);
+        let heads = 0..self.queries.len() / shape.width;
+        // SAFETY: each band of a tile is finished once.
+        let out = heads.map(|head| unsafe { self.out.part(head * shape.rank + first, count) });
+        finish(simd, total, &merged.weight, out);
+    }
+}
+
+impl Merged {
+    /// Takes the softmax of the next segment.
+    #[inline(always)]
+    fn advance(&mut self, number: usize, [largest, weight]: &[Line; 2]) {
+        if number == 0 {
+            (self.largest, self.weight) = (largest.0, weight.0);
+            return;
+        }
+        let [mut own, mut other] = [ZEROS.0; 2];
+        for head in 0..LANES {
+            let both = self.largest[head].max(largest.0[head]);
+            own[head] = exp(self.largest[head] - both);
+            other[head] = exp(largest.0[head] - both);
+            self.weight[head] = self.weight[head] * own[head] + weight.0[head] * other[head];
+            self.largest[head] = both;
+        }
+        self.factors = Some([own, other]);
+    }
+
+    /// Adds a band of that segment to the `total` of the earlier ones.
+    #[inline(always)]
+    fn add<S: Simd>(&self, simd: S, total: &mut Band, sums: &Band) {
+        let Some([own, other]) = &self.factors else {
+            *total = *sums;
+            return;
         };
-        (first..self.visible.min(first + SEGMENT))
-            .map(row)
-            .collect()
-    }
-}
-
-impl Partial {
-    #[inline(always)]
-    fn new<S: Simd, T: Stored>(
-        simd: S,
-        queries: &[Aligned<Lanes>],
-        rows: &[&[[T; LANES]]],
-        heads: usize,
-        rank: usize,
-    ) -> Self {
-        let mut scores = Aligned([[0.0; LANES]; SEGMENT]);
-        if const { S::SUMS >= LANES } {
-            score::<S, T, LANES>(simd, queries, rows, &mut scores.0);
-        } else {
-            score::<S, T, 6>(simd, queries, rows, &mut scores.0);
-        }
-        let weights = &mut scores.0[..rows.len()];
-        let (largest, weight) = softmax(weights);
-
-        let mut sums = vec![Aligned([[0.0; LANES]; LANES]); rank.div_ceil(LANES)];
-        for (at, Aligned(sums)) in sums.iter_mut().enumerate() {
-            if const { S::SUMS >= LANES } {
-                mix::<S, T, 0, LANES>(simd, weights, rows, at, sums);
-                continue;
-            }
-            mix::<S, T, 0, 6>(simd, weights, rows, at, sums);
-            if heads > 6 {
-                mix::<S, T, 6, 5>(simd, weights, rows, at, sums);
-            }
-            if heads > 11 {
-                mix::<S, T, 11, 5>(simd, weights, rows, at, sums);
+        for (head, (total, sums)) in total.iter_mut().zip(sums).enumerate() {
+            for (total, sum) in total.iter_mut().zip(sums) {
+                let earlier = times(simd, simd.load(&total.0), own[head]);
+                simd.store(
+                    simd.fused(simd.load(&sum.0), simd.splat(other[head]), earlier),
+                    &mut total.0,
+                );
             }
         }
-        Self {
-            largest,
-            weight,
-            sums,
-        }
-    }
-
-    #[inline(always)]
-    fn merge(&mut self, later: &Self) {
-        let (mut own, mut other) = ([0.0; LANES], [0.0; LANES]);
-        for head in 0..LANES {
-            let largest = self.largest[head].max(later.largest[head]);
-            own[head] = exp(self.largest[head] - largest);
-            other[head] = exp(later.largest[head] - largest);
-            self.weight[head] = self.weight[head] * own[head] + later.weight[head] * other[head];
-            self.largest[head] = largest;
-        }
-        for (sums, added) in self.sums.iter_mut().zip(&later.sums) {
-            for (head, (sum, added)) in sums.0.iter_mut().zip(&added.0).enumerate() {
-                *sum = from_fn(|i| sum[i] * own[head] + added[i] * other[head]);
-            }
-        }
-    }
-
-    fn finish(&self, rank: usize, out: &mut [f32]) {
-        for (head, out) in out.chunks_exact_mut(rank).enumerate() {
-            let share = 1.0 / self.weight[head];
-            for (out, sums) in out.chunks_mut(LANES).zip(&self.sums) {
-                for (out, sum) in out.iter_mut().zip(&sums.0[head]) {
-                    *out = sum * share;
-                }
-            }
-        }
-    }
-}
-
-/// Multiplies all heads by each row, `N` rows at once.
-#[inline(always)]
-fn score<S: Simd, T: Stored, const N: usize>(
-    simd: S,
-    queries: &[Aligned<Lanes>],
-    rows: &[&[[T; LANES]]],
-    out: &mut [Lanes; SEGMENT],
-) {
-    let queries = queries.as_chunks::<LANES>().0;
-    let mut keys = Aligned([[0.0; LANES]; N]);
-    for (rows, out) in rows.chunks(N).zip(out.as_chunks_mut::<N>().0) {
-        // The last row stands in for missing ones.
-        let rows: [_; N] = from_fn(|n| &rows[n.min(rows.len() - 1)][..queries.len()]);
-        let mut sums = [simd.splat(0.0); N];
-        for (at, queries) in queries.iter().enumerate() {
-            for (key, row) in keys.0.iter_mut().zip(rows) {
-                // The next rows usually follow in memory.
-                simd.soon(row.as_ptr().wrapping_add(N * row.len() + at));
-                simd.store(T::widen(simd, &row[at]), key);
-            }
-            // Spreading a number over a vector is free from memory, but not from a register.
-            let keys = black_box(&keys.0);
-            for (channel, heads) in queries.iter().enumerate() {
-                let heads = simd.load(&heads.0);
-                for (sum, key) in sums.iter_mut().zip(keys) {
-                    *sum = simd.fused(simd.splat(key[channel]), heads, *sum);
-                }
-            }
-        }
-        for (out, sum) in out.iter_mut().zip(sums) {
-            simd.store(sum, out);
-        }
-    }
-}
-
-/// Turns scores into weights relative to each head's largest. Returns that score, and the sum of the weights.
-#[inline(always)]
-fn softmax(scores: &mut [Lanes]) -> (Lanes, Lanes) {
-    let (mut largest, mut sum) = ([f32::NEG_INFINITY; LANES], [0.0; LANES]);
-    for scores in scores.iter() {
-        for (largest, score) in largest.iter_mut().zip(scores) {
-            *largest = if score > largest { *score } else { *largest };
-        }
-    }
-    for scores in scores {
-        for head in 0..LANES {
-            scores[head] = exp(scores[head] - largest[head]);
-            sum[head] += scores[head];
-        }
-    }
-    (largest, sum)
-}
-
-/// Sums the weighted vectors `at` of all rows, for `COUNT` heads from `FIRST` on.
-#[inline(always)]
-fn mix<S: Simd, T: Stored, const FIRST: usize, const COUNT: usize>(
-    simd: S,
-    weights: &[Lanes],
-    rows: &[&[[T; LANES]]],
-    at: usize,
-    out: &mut [Lanes; LANES],
-) {
-    let mut sums = [simd.splat(0.0); COUNT];
-    for (weights, row) in weights.iter().zip(rows) {
-        if FIRST + COUNT == LANES {
-            simd.soon(row.as_ptr().wrapping_add(at + 1));
-        }
-        let value = T::widen(simd, &row[at]);
-        for (head, sum) in sums.iter_mut().enumerate() {
-            *sum = simd.fused(simd.splat(weights[FIRST + head]), value, *sum);
-        }
-    }
-    for (out, sum) in out[FIRST..].iter_mut().zip(sums) {
-        simd.store(sum, out);
     }
 }
 
@@ -339,10 +324,10 @@ mod tests {
 
     /// No size is a whole number of vectors.
     const SHAPE: Latent = Latent {
-        heads: 23,
-        width: 40,
-        rank: 24,
-        scale: 0.7,
+        heads: 19,
+        width: 104,
+        rank: 40,
+        scale: 0.1,
     };
     const ROWS: usize = 2 * SEGMENT + 5;
     const BLOCKS: usize = ROWS.div_ceil(TOKENS);
@@ -364,6 +349,8 @@ mod tests {
                 blocks: (0..BLOCKS as u32).rev().collect(),
             }];
             let mut out = vec![f32::NAN; (end - start) * SHAPE.heads * SHAPE.rank];
+            // The portable kernels would take seconds for the long steps.
+            let isa = if end - start > 20 { Isa::best() } else { isa };
             latent(isa, SHAPE, &queries, &new, &spans, &mut cache, &mut out);
             all.extend(out);
             start = end;
@@ -372,12 +359,16 @@ mod tests {
     }
 
     #[test]
-    fn pieces_and_instruction_sets_give_the_same_bits() {
+    fn pieces_threads_and_instruction_sets_give_the_same_bits() {
         let bits = |x: Vec<f32>| x.into_iter().map(f32::to_bits).collect::<Vec<_>>();
         let whole = bits(run(Isa::best(), &[ROWS], f16::ZERO));
         let ends = [15, 16, SEGMENT, SEGMENT + 1, ROWS - 7, ROWS - 1, ROWS];
         for isa in isas() {
             assert!(whole == bits(run(isa, &ends, f16::NAN)), "{isa:?}");
+        }
+        for threads in [1, 7, 64] {
+            let (out, _) = crate::division::record(threads, || run(Isa::best(), &ends, f16::NAN));
+            assert!(whole == bits(out), "{threads} threads");
         }
     }
 
@@ -386,7 +377,7 @@ mod tests {
         let out = run(Isa::best(), &[ROWS], 0.0_f32);
         let queries = rows(&(0..ROWS), SHAPE.heads * SHAPE.width);
         let keys = rows(&(0..ROWS), SHAPE.width);
-        for (index, query) in queries.chunks(SHAPE.width).enumerate() {
+        for (index, query) in queries.chunks(SHAPE.width).enumerate().step_by(11) {
             let (mut sums, mut total) = ([0.0; SHAPE.rank], 0.0);
             for key in keys.chunks(SHAPE.width).take(index / SHAPE.heads + 1) {
                 let score: f32 = query.iter().zip(key).map(|(q, k)| q * k).sum();

@@ -67,13 +67,7 @@ impl Recall {
                 value_width: dim,
             };
             let query = &scaled[head * dim..][..dim];
-            let queries = vec![Query {
-                query,
-                visible: self.positions,
-                share: 0.0,
-                out,
-            }];
-            source.attend(isa, queries);
+            source.attend(isa, &mut [Query::new(query, self.positions, out)]);
         });
         out
     }

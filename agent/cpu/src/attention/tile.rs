@@ -2,10 +2,10 @@
 //! softmax, and the weighted sum of values. Sums stay in registers while keys and values stream
 //! through, and the next ones are prefetched.
 
-use std::cell::RefCell;
 use std::ops::Range;
 
 use super::super::isa::{Isa, LANES, Simd, dispatch};
+use super::super::memory::Scratch;
 use super::super::rows::{exp, total};
 use super::{Stored, TOKENS};
 
@@ -15,9 +15,27 @@ pub struct Query<'a> {
     pub query: &'a [f32],
     /// How many positions it attends to.
     pub visible: usize,
-    /// The final factor for the sums: 1 divided by the sum of the weights.
-    pub share: f32,
+    /// Set together with `out`.
+    pub weights: Weights,
     pub out: &'a mut [f32],
+}
+
+/// The largest score of a query, and the sum of its weights relative to that.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Weights {
+    pub largest: f32,
+    pub sum: f32,
+}
+
+impl<'a> Query<'a> {
+    pub fn new(query: &'a [f32], visible: usize, out: &'a mut [f32]) -> Self {
+        Self {
+            query,
+            visible,
+            weights: Weights::default(),
+            out,
+        }
+    }
 }
 
 /// The keys and values of one head of a sequence.
@@ -37,7 +55,7 @@ pub struct GroupedBlocks<'a, T> {
 impl<'a, T: Stored> GroupedBlocks<'a, T> {
     /// Computes attention for the queries of a tile. All callers share this copy of a large kernel.
     #[inline(never)]
-    pub fn attend(&self, isa: Isa, queries: Vec<Query<'_>>) {
+    pub fn attend(&self, isa: Isa, queries: &mut [Query<'_>]) {
         dispatch!(isa, simd => tile(simd, queries, self));
     }
 
@@ -74,15 +92,15 @@ impl<'a, T: Stored> GroupedBlocks<'a, T> {
         let mut sums = [[simd.splat(0.0); N]; M];
         // What to prefetch: the next blocks, or the first values after the last block.
         let next: [&[[T; LANES]]; N] = std::array::from_fn(|n| {
-            let next = if block + N + n < blocks {
-                self.key(block + N + n)
-            } else {
-                self.value(n.min(blocks - 1))
+            let next = match block + n + ahead::<S>().min(blocks) {
+                later if later < blocks => self.key(later),
+                later => self.value(later - blocks),
             };
             &next.as_chunks::<LANES>().0[..self.dim]
         });
         for d in 0..self.dim {
-            next.iter().for_each(|next| simd.soon(&next[d]));
+            next.iter()
+                .for_each(|next| prefetch(simd, next[d].as_ptr()));
             let keys: [S::Vector; N] = widened(simd, |n| &keys[n][d]);
             for (sums, query) in sums.iter_mut().zip(queries) {
                 let q = simd.splat(query[d]);
@@ -100,28 +118,33 @@ impl<'a, T: Stored> GroupedBlocks<'a, T> {
     }
 }
 
-/// Memory that a thread reuses for each tile.
-#[derive(Default)]
-struct Scratch {
-    /// First scores, then weights, `[queries, context]`.
-    scores: Vec<f32>,
-    /// The weighted sums of values, `[queries, width]`.
-    sums: Vec<f32>,
+/// How many queries have their sums in registers at once. Widening costs as much as two multiplications, so
+/// more queries share it.
+const fn together<S: Simd, T>() -> usize {
+    match S::SUMS {
+        6 => 6,
+        16 if size_of::<T>() == 2 => 8,
+        _ => 4,
+    }
 }
 
-thread_local! {
-    static SCRATCH: RefCell<Scratch> = RefCell::default();
-}
-
-/// How many queries have their sums in registers at once.
-const fn together<S: Simd>() -> usize {
-    if S::SUMS == 6 { 6 } else { 4 }
-}
-
-/// How many blocks all queries of a tile read before the next ones. They stay in the fastest cache.
-const fn run<S: Simd>() -> usize {
+/// How many blocks ahead keys and values are prefetched.
+const fn ahead<S: Simd>() -> usize {
     if S::SUMS >= 16 { 8 } else { 4 }
 }
+
+/// Eight blocks of wide heads would push the current ones out of the fastest cache.
+#[inline(always)]
+fn prefetch<S: Simd, T>(simd: S, x: *const T) {
+    if const { together::<S, T>() == 8 } {
+        simd.later(x);
+    } else {
+        simd.soon(x);
+    }
+}
+
+/// The bytes of blocks that all queries of a tile read before the next ones. They stay in the fastest cache.
+const RUN_BYTES: usize = 16 << 10;
 
 /// Runs `$run` with constants for the number of queries, `$m` (at most [`together`]), and for the number
 /// of blocks or vectors at once, `$n`, as the registers allow.
@@ -140,6 +163,10 @@ macro_rules! sized {
                 1 => with!(1, 8),
                 2 => with!(2, 4),
                 3 => with!(3, 4),
+                5 if const { together::<$simd, T>() > 4 } => with!(5, 2),
+                6 if const { together::<$simd, T>() > 4 } => with!(6, 2),
+                7 if const { together::<$simd, T>() > 4 } => with!(7, 2),
+                8 if const { together::<$simd, T>() > 4 } => with!(8, 2),
                 _ => with!(4, 4),
             }
         } else if const { $simd::SUMS == 1 } {
@@ -154,8 +181,8 @@ macro_rules! sized {
                 1 => with!(1, 4),
                 2 => with!(2, 2),
                 3 => with!(3, 1),
-                5 if const { together::<$simd>() > 4 } => with!(5, 1),
-                6 if const { together::<$simd>() > 4 } => with!(6, 1),
+                5 if const { together::<$simd, T>() > 4 } => with!(5, 1),
+                6 if const { together::<$simd, T>() > 4 } => with!(6, 1),
                 _ => with!(4, 1),
             }
         }
@@ -164,19 +191,22 @@ macro_rules! sized {
 
 /// Computes attention for the queries of a tile.
 #[inline(always)]
-fn tile<S: Simd, T: Stored>(simd: S, mut queries: Vec<Query<'_>>, source: &GroupedBlocks<'_, T>) {
-    let mut scratch = SCRATCH.take();
+fn tile<S: Simd, T: Stored>(simd: S, queries: &mut [Query<'_>], source: &GroupedBlocks<'_, T>) {
     let longest = queries.iter().map(|q| q.visible).max().unwrap_or(0);
     let blocks = longest.div_ceil(TOKENS);
     // With one more cache line, the rows of scores do not compete for the same sets of the cache.
     let (context, width) = ((blocks + 1) * TOKENS, source.value_width);
-    if scratch.scores.len() < queries.len() * context {
-        scratch.scores.resize(queries.len() * context, 0.0);
-    }
-    scratch.sums.clear();
-    scratch.sums.resize(queries.len() * width, 0.0);
-    let Scratch { scores, sums } = &mut scratch;
-    let (each, run) = (together::<S>(), run::<S>());
+    let mut scratch = Scratch::of_numbers(queries.len() * (context + width));
+    // First scores, then weights, `[queries, context]`; and the weighted sums of values, `[queries, width]`.
+    let (scores, sums) = scratch.numbers().split_at_mut(queries.len() * context);
+    sums.fill(0.0);
+    let each = together::<S, T>();
+    let is_small = ahead::<S>() * TOKENS * width * size_of::<T>() <= RUN_BYTES;
+    let run = if is_small || queries.len() == 1 {
+        ahead::<S>()
+    } else {
+        4
+    };
 
     for first in (0..blocks).step_by(run) {
         let part = first..blocks.min(first + run);
@@ -186,7 +216,7 @@ fn tile<S: Simd, T: Stored>(simd: S, mut queries: Vec<Query<'_>>, source: &Group
     }
     for (query, scores) in queries.iter_mut().zip(scores.chunks_exact_mut(context)) {
         let scores = &mut scores[..query.visible.next_multiple_of(TOKENS)];
-        query.share = 1.0 / softmax(scores, query.visible);
+        query.weights = softmax(scores, query.visible);
     }
 
     // First the positions that all queries of a group see, then those that only some see.
@@ -213,12 +243,12 @@ fn tile<S: Simd, T: Stored>(simd: S, mut queries: Vec<Query<'_>>, source: &Group
                     sums,
                 );
             }
+            let share = 1.0 / query.weights.sum;
             for (out, sum) in query.out.iter_mut().zip(sums) {
-                *out = *sum * query.share;
+                *out = *sum * share;
             }
         }
     }
-    SCRATCH.set(scratch);
 }
 
 /// Computes the scores of `M` queries with a `part` of all `blocks`, `N` at once.
@@ -259,9 +289,8 @@ fn score<S: Simd, T: Stored, const M: usize, const N: usize>(
 }
 
 /// Converts the first `visible` scores to weights relative to the largest, and the rest to 0.
-/// Returns the sum of the weights.
 #[inline(always)]
-fn softmax(scores: &mut [f32], visible: usize) -> f32 {
+fn softmax(scores: &mut [f32], visible: usize) -> Weights {
     scores[visible..].fill(f32::NEG_INFINITY);
     let (vectors, _) = scores.as_chunks_mut::<LANES>();
     let mut largest = [f32::NEG_INFINITY; LANES];
@@ -284,7 +313,10 @@ fn softmax(scores: &mut [f32], visible: usize) -> f32 {
             sum[i] += scores[i];
         }
     }
-    total(&sum)
+    Weights {
+        largest,
+        sum: total(&sum),
+    }
 }
 
 /// Adds the weighted values of some positions to the sums of `M` queries, `[M, width]`, `N` vectors
@@ -371,25 +403,23 @@ fn mix_vectors<S: Simd, T: Stored, const M: usize, const N: usize>(
     while position < positions.end {
         let (values, stride) = (source.value(position / TOKENS), width);
         let end = positions.end.min((position / TOKENS + 1) * TOKENS);
-        let next = source.value((position / TOKENS + run::<S>()).min(blocks - 1));
+        // What to prefetch: later values, or the keys of the next segment.
+        let next = match position / TOKENS + ahead::<S>() {
+            later if later < blocks => source.value(later),
+            later => source.key(later.min(source.table.len() - 1)),
+        };
         let (from, count) = (position % TOKENS * stride + at * LANES, end - position);
         let last = from + (count - 1) * stride + N * LANES;
-        let (values, next) = (&values[from..last], &next[from..last]);
+        let (values, next) = (&values[from..last], next.as_ptr().wrapping_add(from));
         let mut weights = weights;
         for weights in &mut weights {
             *weights = &weights[position..][..count];
         }
         for i in 0..count {
-            // SAFETY: the slices end with the vectors of the last position.
-            let (value, next) = unsafe {
-                let vectors = i * stride..i * stride + N * LANES;
-                (
-                    values.get_unchecked(vectors.clone()),
-                    next.get_unchecked(vectors),
-                )
-            };
+            // SAFETY: the slice ends with the vectors of the last position.
+            let value = unsafe { values.get_unchecked(i * stride..i * stride + N * LANES) };
             for n in (0..N).step_by(2) {
-                simd.soon(&next[n * LANES]);
+                prefetch(simd, next.wrapping_add(i * stride + n * LANES));
             }
             let value = value.as_chunks::<LANES>().0;
             let value: [S::Vector; N] = widened(simd, |n| &value[n]);

@@ -42,12 +42,13 @@ pub fn bytes(x: &[f32], inputs: usize) -> Tiles<Bytes> {
     )
 }
 
-impl<T: Clone + Default + Send> Tiles<T> {
+impl<T: Copy + Default + Send + Sync> Tiles<T> {
     fn new(x: &[f32], inputs: usize, round: impl Fn([f32; BLOCK]) -> T + Sync) -> Self {
         let (rows, blocks) = (x.len() / inputs, inputs.div_ceil(BLOCK));
         // Of about equal heights, because a low tile is slow.
         let height = rows.div_ceil(rows.div_ceil(TILE).max(1)).max(1);
-        let mut acts = vec![T::default(); rows * blocks];
+        let mut acts = Vec::new();
+        crate::memory::resize(&mut acts, rows * blocks, T::default());
         let parts = Parts::new(&mut acts);
         // SAFETY: each block of each row has its own place, and one task rounds each row.
         let put = |at, block| unsafe { parts.part(at, 1)[0] = block };

@@ -283,3 +283,22 @@ fn integer_products_have_the_same_bits_as_on_x86_64() {
         "if this is intended, raise `izar_kernels::KERNELS`"
     );
 }
+
+#[test]
+fn narrow_products_have_the_same_bits_on_many_threads() {
+    let (outputs, inputs) = (24, 4130);
+    for format in FORMATS {
+        let weights = Packed::from_rows(format, &numbers(outputs * inputs, 1), outputs, inputs);
+        for rows in [1, 5, FEW_ROWS + 3] {
+            let (x, residual) = (numbers(rows * inputs, 2), numbers(rows * outputs, 3));
+            let epilogue = Epilogue {
+                bias: Some(&residual[..outputs]),
+                residual: Some(&residual),
+            };
+            let on = |threads| {
+                crate::division::record(threads, || product(Isa::best(), &x, &weights, epilogue)).0
+            };
+            assert!(bits(&on(1)) == bits(&on(64)), "{format:?}, {rows} rows");
+        }
+    }
+}

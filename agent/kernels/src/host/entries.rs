@@ -5,6 +5,10 @@ use std::sync::Arc;
 use izar_formats::model::config::{Candidates, Compression};
 
 use super::largest;
+use crate::cpu::pool;
+
+/// The blocks whose best scores one task finds.
+const TASK_BLOCKS: usize = 128;
 
 /// Averages each channel over the tokens, weighted by the softmax of its gates. If groups overlap, the
 /// earlier one contributes the first half of its channels, and the entry's own group the second.
@@ -42,15 +46,26 @@ pub fn average(shape: Compression, tokens: &[Arc<[f32]>], entry: &mut [f32]) {
 /// The entries in the blocks with the best scores, and in the newest block.
 pub fn candidates(scores: &[f32], rule: Candidates) -> Vec<usize> {
     let size = rule.block_size;
-    let mut best: Vec<f32> = scores
-        .chunks(size)
-        .map(|block| block.iter().copied().fold(f32::NEG_INFINITY, f32::max))
-        .collect();
+    candidate_blocks(scores, rule)
+        .into_iter()
+        .flat_map(|block| block * size..scores.len().min((block + 1) * size))
+        .collect()
+}
+
+/// The numbers of those blocks, ascending.
+pub fn candidate_blocks(scores: &[f32], rule: Candidates) -> Vec<usize> {
+    let size = rule.block_size;
+    let mut best = vec![0.0; scores.len().div_ceil(size)];
+    pool::chunks(&mut best, TASK_BLOCKS, |task, best| {
+        for (best, block) in best
+            .iter_mut()
+            .zip(scores[task * TASK_BLOCKS * size..].chunks(size))
+        {
+            *best = block.iter().copied().fold(f32::NEG_INFINITY, f32::max);
+        }
+    });
     if let Some(newest) = best.last_mut() {
         *newest = f32::INFINITY;
     }
     largest(&best, rule.blocks)
-        .into_iter()
-        .flat_map(|block| block * size..scores.len().min((block + 1) * size))
-        .collect()
 }

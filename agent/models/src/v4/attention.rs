@@ -7,11 +7,12 @@ use std::sync::Arc;
 
 use izar_formats::model::config::family::deepseek_v4::V4;
 use izar_formats::model::config::{Candidates, LayerSpec};
+use izar_kernels::cpu::division::Part;
 use izar_kernels::cpu::memory::{room, spare};
 use izar_kernels::cpu::pool;
-use izar_kernels::host::entries::candidates;
+use izar_kernels::host::entries::candidate_blocks;
 use izar_kernels::host::{inverse_rms, largest, rms_norm};
-use izar_kernels::sparse::{Entries, Indexer, Visible};
+use izar_kernels::sparse::{Among, Entries, Indexer, Visible};
 use izar_kernels::{Latent, Linear, Ops};
 
 use super::compressor::Compressed;
@@ -173,7 +174,7 @@ impl Attention {
     fn attend<'a>(
         &self,
         step: &Step<'_>,
-        heads: &mut [f32],
+        heads: &mut Vec<f32>,
         window: impl Fn(&Row<'_>) -> &'a [Arc<[f32]>] + Sync,
         source: Option<&Entries>,
     ) {
@@ -188,16 +189,20 @@ impl Attention {
             }
             step.rows[row].angles[rotation].rotate(heads, dim);
         });
-        let visible = |row: usize| {
-            let row = &step.rows[row];
-            Visible {
-                window: window(row),
-                blocks: row.blocks,
-                entries: source.map_or_else(Vec::new, |_| self.or_all(&row.chosen, row)),
-            }
-        };
-        step.ops
-            .attend_windowed(self.shape, heads, &self.sinks, source, &visible);
+        let visible = step.rows.iter().map(|row| Visible {
+            window: window(row),
+            blocks: row.blocks,
+            entries: match (source, &row.chosen) {
+                (None, _) => Among::First(0),
+                (_, None) => Among::First(self.entries(row)),
+                (_, Some(chosen)) => Among::Listed(chosen),
+            },
+        });
+        let visible: Vec<_> = visible.collect();
+        let out = step
+            .ops
+            .attend_visible(self.shape, heads, Some(&self.sinks), source, &visible);
+        spare(std::mem::replace(heads, out));
         pool::chunks(heads, self.shape.heads * dim, |row, heads| {
             step.rows[row].angles[rotation].inverse().rotate(heads, dim);
         });
@@ -216,16 +221,14 @@ impl Attention {
         let room = self.candidates.map_or(shape.top_k, |rule| {
             shape.top_k.min(rule.blocks * rule.block_size)
         });
-        if step
-            .rows
-            .iter()
-            .all(|row| (row.position + 1) / self.ratio <= room)
-        {
-            return step
-                .rows
-                .iter_mut()
-                .for_each(|row| row.chosen = row.candidates.clone());
+        if step.rows.iter().all(|row| self.entries(row) <= room) {
+            for row in &mut step.rows {
+                let among = self.among(row);
+                row.chosen = Some((0..among.count()).map(|at| among.get(at)).collect());
+            }
+            return;
         }
+        let _part = Part::Indexer.enter();
         let (mut queries, weights) = (
             indexer.query.apply(ops, low_rank),
             indexer.weights.apply(ops, x),
@@ -234,31 +237,46 @@ impl Attention {
         pool::chunks(&mut queries, width, |row, queries| {
             step.rows[row].angles[1].rotate(queries, shape.dim);
         });
-        ops.score_entries(
-            keys,
-            &queries,
-            &weights,
-            &mut step.rows,
-            |row| (row.blocks, self.or_all(&row.candidates, row)),
-            |row, among, scores| {
-                row.chosen = Some(
-                    largest(scores, shape.top_k)
-                        .iter()
-                        .map(|best| among[*best])
-                        .collect(),
-                );
-                if let Some(rule) = self.candidates {
-                    row.candidates = Some(candidates(scores, rule));
-                }
-            },
-        );
+        let rows: Vec<_> = step
+            .rows
+            .iter()
+            .map(|row| (row.blocks, self.among(row)))
+            .collect();
+        let choices = ops.score_entries(keys, &queries, &weights, &rows, |row, scores| {
+            let mut chosen = largest(scores, shape.top_k);
+            rows[row].1.resolve(&mut chosen);
+            let rule = self
+                .candidates
+                .filter(|rule| scores.len() > rule.blocks * rule.block_size);
+            (
+                chosen,
+                rule.map(|rule| (candidate_blocks(scores, rule), rule.block_size)),
+            )
+        });
+        for (row, (chosen, candidates)) in step.rows.iter_mut().zip(choices) {
+            row.chosen = Some(chosen);
+            if self.candidates.is_some() {
+                row.candidates = candidates;
+            }
+        }
         [queries, weights].into_iter().for_each(spare);
     }
 
-    /// The given entries or, by default, all that a row can see.
-    fn or_all(&self, some: &Option<Vec<usize>>, row: &Row<'_>) -> Vec<usize> {
-        some.clone()
-            .unwrap_or_else(|| (0..(row.position + 1) / self.ratio).collect())
+    /// How many entries a row can see.
+    fn entries(&self, row: &Row<'_>) -> usize {
+        (row.position + 1) / self.ratio
+    }
+
+    /// The entries that a row may choose from.
+    fn among<'a>(&self, row: &'a Row<'_>) -> Among<'a> {
+        match &row.candidates {
+            Some((numbers, size)) => Among::Runs {
+                numbers,
+                size: *size,
+                end: self.entries(row),
+            },
+            None => Among::First(self.entries(row)),
+        }
     }
 
     /// Projects each group of heads, then all groups together. `heads` is `[rows, groups, width]`.

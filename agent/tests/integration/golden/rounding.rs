@@ -227,11 +227,7 @@ fn bounds(folder: &Path, quant: Quant) -> Vec<(Activations, f32)> {
     if quant == Quant::F16 {
         return vec![(Activations::Auto, 0.004)];
     }
-    // The matrices that latent attention derives always get activations of 8 bits.
-    let wide = match has(|attention| matches!(attention, Attention::Latent(_))) {
-        true => (Activations::Int16, 0.1),
-        false => (Activations::Int16, 0.004),
-    };
+    let wide = (Activations::Int16, 0.004);
     // For a sequence's first token, a recurrent head returns `(q · k) v`, normalized. Where `q · k` is
     // nearly 0, 8 bits can flip that sign, so nothing is bounded. Other families test the same products.
     match has(|attention| matches!(attention, Attention::Recurrent(_))) {
