@@ -108,7 +108,7 @@ struct Files {
 }
 
 impl Signed {
-    fn new(manifest: Value, key: &AuditKey) -> Self {
+    pub(super) fn new(manifest: Value, key: &AuditKey) -> Self {
         Self {
             signature: key.sign(&Self::message(&manifest)),
             public_key: key.public(),

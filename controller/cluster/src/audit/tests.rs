@@ -17,6 +17,7 @@ use izar_state::command::{Batch, Command, Origin};
 use izar_state::fixture::{self, name};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use serde_json::json;
 
 use super::index::Indexes;
 use super::proof::prove;
@@ -367,6 +368,30 @@ fn a_beginning_that_is_missing_without_having_expired_is_a_fault() {
     assert!(
         faults[0].starts_with("records 1 to 427 are missing"),
         "{faults:?}"
+    );
+}
+
+#[test]
+fn only_a_copy_may_begin_within_its_first_checkpoint() {
+    let site = Site::new(|_| ());
+    let folder = site.export();
+    let [lines, leaves] = ["a.jsonl", "a.leaves"].map(|file| folder.path().join(file));
+    let whole = fs::read_to_string(&lines).unwrap();
+    fs::write(&lines, whole.split_once('\n').unwrap().1).unwrap();
+    fs::write(&leaves, &fs::read(&leaves).unwrap()[32..]).unwrap();
+    let (hash, _) = izar_common::blob::hash_file(&leaves).unwrap();
+
+    let faults_at = |exporter: &str| {
+        let trail = json!({"runs": [[2, 1220]], "signed": 1219, "leaves": hash});
+        let manifest = json!({"site": exporter, "created_ms": 0, "trails": {"a": trail}});
+        let signed = json!(export::Signed::new(manifest, &site.key));
+        fs::write(folder.path().join(export::MANIFEST), signed.to_string()).unwrap();
+        site.faults(folder.path())
+    };
+    assert_eq!(faults_at("b"), [""; 0]);
+    assert_eq!(
+        faults_at("a"),
+        ["the first records are missing, too few to have expired"]
     );
 }
 

@@ -68,9 +68,10 @@ struct Checkpoints {
     /// What the last checkpoint signed, if it matched.
     signed: Option<Tree>,
     checked: Option<(u64, u64)>,
-    /// Whether the manifest accounts for all records before the first. A jump of the clocks can end the
-    /// first segment before the first checkpoint.
-    is_beginning_known: bool,
+    /// Whether the trail may begin within its first checkpoint, as after a jump of the clocks. The site's own
+    /// may if the manifest accounts for the records before. A copy always may: it begins with whatever the
+    /// other site still had, and expires with this site's segments.
+    may_begin_late: bool,
 }
 
 /// Verifies the export in a folder. Without `trusted`, it uses the key that the export names. Blocks.
@@ -97,7 +98,8 @@ pub fn export(folder: &Path, trusted: Option<Hash>) -> anyhow::Result<Report> {
             beginning: trail.beginning,
             ..TrailReport::default()
         };
-        if let Err(error) = report.check(folder, trail, &signers) {
+        let is_copy = name != manifest.site.as_str();
+        if let Err(error) = report.check(folder, trail, is_copy, &signers) {
             report.faults.push(format!("{error:#}"));
         }
         trails.push(report);
@@ -110,7 +112,13 @@ pub fn export(folder: &Path, trusted: Option<Hash>) -> anyhow::Result<Report> {
 }
 
 impl TrailReport {
-    fn check(&mut self, folder: &Path, trail: &Trail, signers: &[Signer]) -> anyhow::Result<()> {
+    fn check(
+        &mut self,
+        folder: &Path,
+        trail: &Trail,
+        is_copy: bool,
+        signers: &[Signer],
+    ) -> anyhow::Result<()> {
         if let Some(beginning) = trail.beginning {
             let removed = beginning.expired.max(beginning.unrecorded);
             if beginning.first.saturating_sub(1) > removed {
@@ -144,7 +152,7 @@ impl TrailReport {
 
         let (mut lines, mut line) = (open(&lines)?, Vec::new());
         let mut checkpoints = Checkpoints {
-            is_beginning_known: trail.beginning.is_some_and(|it| it.unrecorded == 0),
+            may_begin_late: is_copy || trail.beginning.is_some_and(|it| it.unrecorded == 0),
             ..Checkpoints::default()
         };
         while (&mut lines)
@@ -290,7 +298,7 @@ impl Checkpoints {
                 "the checkpoint in record {seq} does not continue the one before it"
             ));
         }
-        if !is_complete && first == 1 && !self.is_beginning_known {
+        if !is_complete && first == 1 && !self.may_begin_late {
             return Err("the first records are missing, too few to have expired".to_owned());
         }
         if is_complete {
