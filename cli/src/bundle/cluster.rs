@@ -3,6 +3,7 @@
 use futures_util::{StreamExt, stream};
 use izar_admin_types::logs::AgentSupport;
 use izar_client::admin::{Admin, escape};
+use izar_terminal::redact::redact;
 use serde_json::Value;
 
 use super::archive::Archive;
@@ -30,8 +31,9 @@ const LISTINGS: [(&str, &str); 11] = [
 
 pub async fn collect(admin: &Admin, archive: &mut Archive) {
     for (name, path) in LISTINGS {
-        let answer = admin.get::<Value>(path).await;
-        match (name, &answer) {
+        let mut answer = admin.get::<Value>(path).await;
+        match (name, &mut answer) {
+            ("changes", Ok(changes)) => review_changes(changes, archive),
             ("turns", Ok(turns)) => explain(admin, turns, archive).await,
             ("agents", Ok(agents)) => ask_agents(admin, agents, archive).await,
             ("agents", Err(_)) => archive.note_missing("agents/", "the agents could not be listed"),
@@ -40,6 +42,29 @@ pub async fn collect(admin: &Admin, archive: &mut Archive) {
         archive.add_json(&format!("{name}.json"), answer);
     }
     archive.add("metrics.txt", admin.metrics().await);
+}
+
+/// Secrets are recognized by their names, and a difference keeps its name apart from its values.
+fn review_changes(listing: &mut Value, archive: &mut Archive) {
+    if listing["is_complete"] == false {
+        archive.note_missing(
+            "some of changes.json",
+            "this controller has not read all of the audit trail",
+        );
+    }
+    for change in listing["changes"].as_array_mut().into_iter().flatten() {
+        for difference in change["differences"].as_array_mut().into_iter().flatten() {
+            for side in ["before", "after"] {
+                let Some(value) = difference[side].as_str() else {
+                    continue;
+                };
+                let setting = format!("{}: {value}", difference["field"]);
+                if redact(&setting) != setting {
+                    difference[side] = "(redacted)".into();
+                }
+            }
+        }
+    }
 }
 
 async fn ask_agents(admin: &Admin, listing: &Value, archive: &mut Archive) {
@@ -121,6 +146,20 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn changes_lose_their_secrets_and_say_if_some_are_missing() {
+        let differences = json!([
+            {"field": "engine.external.options.hf-token", "before": "\"hunter1\"", "after": "\"hunter2\""},
+            {"field": "engine.max_batch", "before": "16", "after": "1"},
+        ]);
+        let mut listing = json!({"changes": [{"differences": differences}], "is_complete": false});
+        let mut archive = Archive::new(false);
+        review_changes(&mut listing, &mut archive);
+        assert!(!listing.to_string().contains("hunter"), "{listing}");
+        assert_eq!(listing["changes"][0]["differences"][1], differences[1]);
+        assert_eq!(archive.missing().len(), 1);
+    }
 
     #[test]
     fn failed_and_abandoned_requests_are_explained() {
