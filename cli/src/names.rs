@@ -68,10 +68,10 @@ pub fn warn_if_similar<'a>(noun: &str, name: &str, others: impl Iterator<Item = 
 /// what they name. The name is not repeated, because somebody may have given a key's secret for its id.
 pub async fn warn_if_unknown(kind: &str, name: Option<&str>, common: &Common) {
     let Some(name) = name else { return };
-    let listed = match kind {
-        "model" => "deployments".to_owned(),
-        _ => format!("{kind}s"),
-    };
+    if kind == "model" {
+        return warn_if_unknown_model(name, common).await;
+    }
+    let listed = format!("{kind}s");
     let Ok(listing) = common
         .admin()
         .get::<Value>(&format!("/v1/{listed}?stale=true"))
@@ -92,5 +92,24 @@ pub async fn warn_if_unknown(kind: &str, name: Option<&str>, common: &Common) {
     if !names.contains(&name) {
         let hint = hint(name, names.into_iter());
         eprintln!("warning: there is no such {kind}; see izar {kind}s{verb}{hint}");
+    }
+}
+
+/// Requests are counted under the deployment or hosted model that took them, whatever name they used.
+async fn warn_if_unknown_model(name: &str, common: &Common) {
+    let admin = common.admin();
+    let deployments = Kind::DEPLOYMENT.list(&admin).await;
+    let hosted = Kind::HOSTED_MODEL.list(&admin).await;
+    let names = || deployments.names().chain(hosted.names());
+    if !deployments.was_read() || names().any(|known| known == name) {
+        return;
+    }
+    if Kind::ROUTE.list(&admin).await.find(name).is_some() {
+        eprintln!(
+            "warning: {name} is a route or an alias; name one of its models, from izar routes list"
+        );
+    } else {
+        let hint = hint(name, names());
+        eprintln!("warning: there is no such model; see izar models list{hint}");
     }
 }

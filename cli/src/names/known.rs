@@ -32,6 +32,7 @@ impl Kind {
     pub const DEPLOYMENT: Self = Self::new("deployment", "deployments", "/deployments", &["name"]);
     pub const GUARD: Self = Self::new("the guard of", "guards", "/guards", &["project"]);
     pub const HOLD: Self = Self::new("legal hold", "audit/holds", "/holds", &["name"]);
+    pub const HOSTED_MODEL: Self = Self::new("hosted model", "providers", "", &["models"]);
     pub const KEY: Self = Self::new("key", "keys", "/keys", &["id", "access_key"]);
     pub const MODEL: Self = Self::new("model", "models", "/models", &["name"]);
     pub const PROJECT: Self = Self::new("project", "projects", "/projects", &["id"]);
@@ -84,6 +85,10 @@ impl Kind {
 }
 
 impl Known {
+    pub fn was_read(&self) -> bool {
+        self.rows.is_some()
+    }
+
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.rows().flat_map(|row| self.kind.names(row))
     }
