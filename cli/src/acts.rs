@@ -6,7 +6,7 @@ use izar_admin_types::audit::{Acts, Line, Position, differences};
 use izar_client::admin::escape;
 use serde_json::json;
 
-use crate::{Common, changes, period, show};
+use crate::{Common, period, show};
 
 #[derive(Debug, Args)]
 pub struct Options {
@@ -52,7 +52,7 @@ pub async fn list(Options { limit, actor }: Options, common: &Common) -> anyhow:
     let row = |Line { at_ms, act, .. }: &Line| {
         let change = match &act.refused {
             Some(reason) => format!("refused: {reason}"),
-            None => changes::in_words(&differences::of(act)),
+            None => differences::in_words(&differences::of(act)),
         };
         // A key that was revoked by its secret is not in the path.
         let call = match act.before["id"].as_str() {

@@ -19,7 +19,7 @@ use izar_terminal::sheet;
 use serde_json::{Value, json};
 
 use crate::names::{Kind, warn_if_unknown};
-use crate::{Common, changes, period, show};
+use crate::{Common, period, show};
 
 /// How often `tail` asks for new records, and how many old ones it shows first.
 const POLL: Duration = Duration::from_millis(500);
@@ -390,19 +390,6 @@ async fn field(path: &str, name: &str, common: &Common) -> anyhow::Result<()> {
     })
 }
 
-/// The summary, with what has changed.
-fn description(entry: &Entry) -> String {
-    let summary = &entry.summary;
-    if entry.event == "turn_opened" && entry.provider.is_some() {
-        // Only the provider can count the prompt, and it has not seen it yet.
-        return summary.replacen(" prompt tokens", " tokens reserved for the prompt", 1);
-    }
-    match changes::in_words(&entry.differences).as_str() {
-        "" => summary.clone(),
-        changed => format!("{summary}: {changed}"),
-    }
-}
-
 fn row(entry: &Entry) -> Vec<String> {
     vec![
         show::time(entry.at_ms),
@@ -412,8 +399,8 @@ fn row(entry: &Entry) -> Vec<String> {
         show::or_dash(entry.key.as_ref()),
         show::or_dash(entry.status),
         match entry.address {
-            Some(address) => format!("{}, from {address}", description(entry)),
-            None => description(entry),
+            Some(address) => format!("{}, from {address}", entry.description()),
+            None => entry.description(),
         },
     ]
 }
@@ -421,7 +408,7 @@ fn row(entry: &Entry) -> Vec<String> {
 fn csv_row(entry: Entry) -> Vec<String> {
     let time = show::time(entry.at_ms).replace(' ', "T");
     let project = entry.any_project();
-    let description = description(&entry);
+    let description = entry.description();
     vec![
         format!("{time}.{:03}Z", entry.at_ms % 1000),
         entry.site,

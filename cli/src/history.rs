@@ -3,12 +3,13 @@
 use std::cmp::Reverse;
 
 use clap::Args;
+use izar_admin_types::audit::differences;
 use izar_admin_types::history::{ChangeKind, Figures, ServingChange, Share, TrafficReport};
 use izar_admin_types::overview::Table;
 use izar_client::admin::escape;
 
 use crate::names::warn_if_unknown;
-use crate::{Common, changes, period, show};
+use crate::{Common, period, show};
 
 /// The models and projects that are shown; `--json` has more.
 const ROWS: usize = 10;
@@ -180,6 +181,6 @@ fn change(change: &ServingChange) -> Vec<String> {
         show::time(change.at_ms),
         format!("{kind} {}", change.name),
         change.actor.as_deref().unwrap_or("autoscaling").to_owned(),
-        changes::in_words(&change.differences),
+        differences::in_words(&change.differences),
     ]
 }

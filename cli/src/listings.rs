@@ -4,7 +4,7 @@
 mod drain;
 
 use clap::Subcommand;
-use izar_admin_types::audit::{NO_REVISION, RequestFacts, provider_of};
+use izar_admin_types::audit::RequestFacts;
 use izar_admin_types::trace::EventKind;
 use izar_admin_types::{self as view, Standing, WithOldNames};
 use izar_client::admin::{Admin, escape};
@@ -202,10 +202,9 @@ pub async fn explain(request: &str, common: &Common) -> anyhow::Result<()> {
     show::print(common.json, &explained, human_story)
 }
 
-/// A hosted turn without an answer may have only the number that it reserved.
-fn tokens_in(turn: &view::TurnView) -> String {
-    let is_hosted = turn.revision == NO_REVISION && provider_of(&turn.deployment).is_some();
-    match is_hosted && turn.finish.is_none() && turn.completion_tokens == 0 {
+/// The size of a prompt, which only a hosted model itself can count.
+pub fn tokens_in(turn: &view::TurnView) -> String {
+    match turn.is_reservation {
         true => format!("at most {}", turn.prompt_tokens),
         false => turn.prompt_tokens.to_string(),
     }

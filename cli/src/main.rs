@@ -18,7 +18,6 @@ mod backup;
 mod bench;
 mod bundle;
 mod cache;
-mod changes;
 mod chat;
 mod clock;
 mod common;

@@ -10,6 +10,13 @@ export function differences(all = []) {
   return changed.map(({ field, before, after }) => {
     if (!field && before === null) return t("created {0}", after);
     if (!field && after === null) return t("removed");
+    if (field === "access") return `${permission(before)} → ${permission(after)}`;
     return `${field} ${before ?? t("not set")} → ${after ?? t("not set")}`.trim();
   });
+}
+
+/** @param {string | null} json What a project may send to a provider. */
+function permission(json) {
+  if (json === '"not allowed"') return t("not allowed");
+  return json === '"allowed, with documents"' ? t("allowed, with documents") : t("allowed, without documents");
 }

@@ -7,7 +7,7 @@
 import { translate } from "./sentences.js";
 import { language, t } from "./text.js";
 import { CODES, GAPS, STATUSES } from "./zh-CN-codes.js";
-import { EVENTS } from "./zh-CN-events.js";
+import { EVENTS, RESERVATION } from "./zh-CN-events.js";
 
 /**
  * @param {{message: string, code?: string, status?: number}} said
@@ -45,12 +45,13 @@ export function omissions(header) {
 }
 
 /** @param {AuditRecord} entry */
-export function summary({ event, summary: english, record }) {
+export function summary({ event, summary: english, record, is_reservation }) {
+  if (is_reservation) english = english.replace(" prompt tokens", " tokens reserved for the prompt");
   if (language === "en") return english || event;
   /** @param {string} path */
   const at = (path) => path.split(".").reduce((inner, name) => Object(inner)[name], record.what);
   const places = /\{(\??)([\w.]+)\}/g;
-  const template = [EVENTS[event] ?? []]
+  const template = [is_reservation ? RESERVATION : (EVENTS[event] ?? [])]
     .flat()
     .find((one) => [...one.matchAll(places)].every(([, , path]) => (at(path) ?? false) !== false));
   if (!template) return english || event;

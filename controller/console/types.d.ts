@@ -320,6 +320,7 @@ interface AuditRecord {
   sent_to: string | null;
   guard: string | null;
   summary: string;
+  is_reservation?: boolean;
   changed_project?: string;
   differences?: Difference[];
   record: { what: unknown };

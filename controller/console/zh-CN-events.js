@@ -11,6 +11,9 @@ const ENDINGS = [
   "控制器故障，请求已放弃",
 ];
 
+/** Replaces `turn_opened` for a hosted model. */
+export const RESERVATION = "通过 {opening.details.route} 调用 {opening.deployment}，为输入预留 {opening.prompt_tokens} 个 token";
+
 /** @type {Record<string, string | string[]>} */
 export const EVENTS = {
   turn_closed: ENDINGS,

@@ -7,6 +7,7 @@ use izar_common::health::gpu;
 use izar_common::id::{NodeId, TurnId};
 
 use crate::alerts;
+use crate::listings::tokens_in;
 use crate::show::{bytes, or_dash, time};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -186,7 +187,7 @@ fn requests(site: &Overview) -> Sheet {
             turn.turn,
             turn.outcome,
             or_dash(turn.duration_ms),
-            turn.prompt_tokens,
+            tokens_in(turn),
             turn.completion_tokens,
             turn.deployment,
             turn.project,

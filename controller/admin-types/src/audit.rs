@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use izar_common::id::TurnId;
 use izar_state::audit::acts::Act;
 pub use izar_state::audit::{Event, LegalHold, Position, Record};
-pub use izar_state::turns::facts::{NO_REVISION, RequestFacts, provider_of};
+pub use izar_state::turns::facts::RequestFacts;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -81,6 +81,9 @@ pub struct Entry {
     /// The guard service of its project.
     pub guard: Option<String>,
     pub summary: String,
+    /// The prompt tokens in the summary and the record are an upper bound, reserved for a hosted model.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_reservation: bool,
     /// What an administrator's act has changed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub differences: Vec<differences::Difference>,
@@ -108,6 +111,12 @@ impl Entry {
 
     /// The summary, with what has changed.
     pub fn description(&self) -> String {
+        if self.is_reservation {
+            // `summary` keeps its released words, which programs may parse.
+            return self
+                .summary
+                .replacen(" prompt tokens", " tokens reserved for the prompt", 1);
+        }
         match differences::in_words(&self.differences).as_str() {
             "" => self.summary.clone(),
             changed => format!("{}: {changed}", self.summary),

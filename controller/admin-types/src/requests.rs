@@ -110,6 +110,9 @@ pub struct TurnView {
     pub reason: Option<String>,
     /// Known from the start, even while the turn is running.
     pub prompt_tokens: u32,
+    /// `prompt_tokens` is an upper bound, reserved for a hosted model that has not counted them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_reservation: bool,
     pub max_tokens: u32,
     pub completion_tokens: u32,
     /// The answer continued on a worker with another numerics id.
@@ -174,6 +177,7 @@ impl TurnView {
                 0 => opening.prompt_tokens,
                 charged => charged,
             },
+            is_reservation: usage.prompt_tokens == 0 && opening.provider().is_some(),
             max_tokens: opening.max_tokens,
             completion_tokens: usage.completion_tokens,
             inexact,

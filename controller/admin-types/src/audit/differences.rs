@@ -45,6 +45,7 @@ impl fmt::Display for Difference {
 }
 
 fn between(before: &Value, after: &Value) -> Vec<Difference> {
+    let (before, after) = (&readable(before), &readable(after));
     let mut found = Vec::new();
     match (before, after) {
         (Value::Null, _) | (_, Value::Null) => compare("", &name(before), &name(after), &mut found),
@@ -52,6 +53,25 @@ fn between(before: &Value, after: &Value) -> Vec<Difference> {
     }
     found.truncate(DIFFERENCE_LIMIT);
     found
+}
+
+/// Rewrites the stored fields that would mislead a reader.
+fn readable(subject: &Value) -> Value {
+    let mut subject = subject.clone();
+    if let Some(fields) = subject.as_object_mut() {
+        // It only repeats some of a route's models.
+        fields.retain(|name, _| name != "also_hosted");
+        // A new permission for a provider would read like a denial: `access.documents null -> false`.
+        if let Some(access) = fields.get_mut("access") {
+            let words = match access["documents"].as_bool() {
+                _ if access.is_null() => "not allowed",
+                Some(true) => "allowed, with documents",
+                _ => "allowed, without documents",
+            };
+            *access = words.into();
+        }
+    }
+    subject
 }
 
 /// Its name, or else the fields that are set.
@@ -158,6 +178,16 @@ mod tests {
             (route(1), json!(null), "removed"),
             (route(5), route(50), "targets.new 5 -> 50"),
             (route(5), route(5), ""),
+            (
+                json!(null),
+                json!({"a": 1, "also_hosted": ["far/m"]}),
+                r#"created {"a":1}"#,
+            ),
+            (
+                json!({"access": null}),
+                json!({"access": {"documents": false}}),
+                r#"access "not allowed" -> "allowed, without documents""#,
+            ),
         ] {
             assert_eq!(in_words(&between(&before, &after)), words);
         }

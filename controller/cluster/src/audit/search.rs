@@ -291,6 +291,7 @@ pub(super) fn entry(position: Position, frame: &Frame<'_>) -> anyhow::Result<Ent
         sent_to,
         guard,
         summary: format!("{:.200}", summary(&what)).replace(char::is_control, " "),
+        is_reservation: matches!(&what, Event::TurnOpened { opening } if opening.provider().is_some()),
         differences: match &what {
             Event::Administered { act } => differences::of(act),
             _ => Vec::new(),
