@@ -254,6 +254,13 @@ class Providers(Configured):
             self.assert_refused(self.ask("hasty"), 503, "provider_unavailable")
         self.assertEqual(self.answerer("next"), NEXT)
 
+    def test_an_idle_hosted_model_is_not_called_unknown(self):
+        for command in ("history", "turns list", "usage"):
+            idle = f"{command} --project {self.project} --model"
+            self.assertNotIn("no such model", self.run_izar(f"{idle} {FAR}").stderr)
+        self.assertIn(f"did you mean {FAR}?", self.run_izar(f"turns list --model {FAR[:-1]}").stderr)
+        self.assertIn("chain is a route", self.run_izar("turns list --model chain").stderr)
+
     def test_a_failure_before_the_first_token_is_passed_on_and_each_sending_is_recorded(self):
         def late(_):
             # A stream without a fall-back begins after 3 s.
@@ -270,6 +277,12 @@ class Providers(Configured):
         trail = self.run_izar(f"audit search --project {self.project}").stdout
         self.assertEqual(trail.count("tokens reserved for the prompt"), 2)
         self.assertIn("allowed, without documents", trail)
+        turns = self.izar(f"turns list --project {self.project}")["turns"]
+        for listed in (opened, turns):
+            self.assertCountEqual([one.get("is_reservation") for one in listed], [True, True, None])
+        self.izar(f"audit export --cef --to {self.folder}/exported")
+        [cef] = self.folder.glob("exported/*.cef")
+        self.assertRegex(cef.read_text(), rf"{NEXT}, \d+ tokens reserved for the prompt")
 
         self.izar(f"routes set counted {FAR} --fallback echo")
         self.assertNotIn("also_h", self.run_izar("audit search --event administered").stdout)

@@ -180,6 +180,12 @@ class English(Single):
         self.assertEqual(self.ask("outside", key=key).status_code, 403)
         self.assert_recorded(self.ready, 3)
 
+        user.visit("requests")
+        expect(user.row("cloud/large")).to_contain_text("≤")
+        user.visit("audit")
+        expect(user.front).to_contain_text(re.compile("tokens reserved for the prompt|为输入预留"))
+        expect(user.front).to_contain_text(f"{user.t('not allowed')} → {user.t('allowed, without documents')}")
+
     def test_an_end_user_is_found_exported_and_erased(self):
         def exported(name):
             user.fill({"Project": "portal", "End user": name})
