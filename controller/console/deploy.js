@@ -1,7 +1,8 @@
 // @ts-check
 // The dialogs that deploy a model or change a deployment, and the table of what fits.
 
-import { SLOW_MS, change, get, list } from "./api.js";
+import { SLOW_MS, change, get } from "./api.js";
+import { latest, refuseConflict } from "./conflicts.js";
 import { confirm, h, told } from "./dom.js";
 import { amount, changed, choice, converted, grid, more, names, pairs, text } from "./forms.js";
 import { failure, muted, panel, remark } from "./parts.js";
@@ -49,7 +50,7 @@ export function deploy(state, models, was) {
   const rare = {
     max_batch: amount(t("Requests at once"), was.max_batch, automatic),
     split: amount(t("GPUs or processes per replica"), was.split, automatic),
-    threads: converted(amount(t("Threads"), was.threads || undefined, automatic), Number),
+    threads: converted(amount(t("Threads"), was.threads || undefined, { ...automatic, required: false }), Number),
     cache_bytes: converted(cache, (mib) => mib && mib * MIB),
     idle_after_s: converted(
       amount(t("Unload when idle for (s)"), was.options?.idle_after_s, { placeholder: t("never") }),
@@ -95,14 +96,35 @@ export function deploy(state, models, was) {
       wide: true,
     },
     async () => {
-      // The same call creates and changes.
-      if (!was.name && (await list("deployments")).some((/** @type {Deployment} */ one) => one.name === name.read())) {
+      const current = await latest("deployments", "name", name.read());
+      const order = readOrder();
+      if (was.name) {
+        refuseConflict(asFields(was), current && asFields(current), changed({ model, ...basic, ...rare, ...placement }));
+        // Every order names a model, so it could undo a rollback.
+        if (!model.isChanged()) order.model = current.revision;
+      } else if (current) {
+        // The same call creates and changes.
         throw new Error(t("{0} exists already. Choose another name, or edit it.", name.read()));
       }
-      await report(state, await change("POST", "deployments", readOrder(), SLOW_MS));
+      await report(state, await change("POST", "deployments", order, SLOW_MS));
     },
   );
 }
+
+/**
+ * A deployment's settings, under the names of the form's controls.
+ * @param {Partial<Deployment>} deployment
+ */
+const asFields = ({ revision, wanted, engine, options, constraints, ...rest }) => ({
+  ...rest,
+  ...options,
+  ...constraints,
+  model: revision,
+  replicas: wanted,
+  engine: engine?.name,
+  nodes: engine?.nodes,
+  engine_options: engine?.options,
+});
 
 /**
  * Says whether the order in a form fits beside what runs now.

@@ -5,6 +5,7 @@
 // Without the operation `files`, it only reads.
 
 import { call, everything, withinRate } from "./api.js";
+import { refuseConflict } from "./conflicts.js";
 import { button, confirm, form, h, told } from "./dom.js";
 import { filePicker, filled, flag, grid, lines, more, text } from "./forms.js";
 import { reworded, rewordedGap } from "./messages.js";
@@ -149,9 +150,11 @@ function storePage(state, key, id) {
   /** @param {StoredFile} file */
   function changeAttributes(file) {
     const json = lines(t("Attributes"), JSON.stringify(file.attributes, null, 2), { rows: 6 });
-    confirm({ title: file.filename, fields: json.element, verb: t("Save") }, () =>
-      call("POST", `${path}/files/${file.id}`, { attributes: JSON.parse(json.read()) }).then(data.reload),
-    );
+    confirm({ title: file.filename, fields: json.element, verb: t("Save") }, async () => {
+      const order = { attributes: JSON.parse(json.read()) };
+      refuseConflict(file, await call("GET", `${path}/files/${file.id}`), order);
+      await call("POST", `${path}/files/${file.id}`, order).then(data.reload);
+    });
   }
   /** @param {StoredFile} file */
   function toggleWithdrawal(file) {

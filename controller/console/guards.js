@@ -2,6 +2,7 @@
 // Which guard service checks each project, with a dialog that tries one. Only a controller's settings add a service.
 
 import { SLOW_MS, change, get, list } from "./api.js";
+import { latest, refuseConflict } from "./conflicts.js";
 import { button, confirm, form, h, linked } from "./dom.js";
 import { choice, filled, flag, lines } from "./forms.js";
 import { Loaded, failure, inform, listing, muted, panel, preformatted, toolbar } from "./parts.js";
@@ -32,7 +33,10 @@ export function guards(state) {
       fields: Object.values(settings).map((one) => one.element),
       verb: t("Save"),
     };
-    confirm(question, () => change("PUT", `guards/${project}`, filled(settings)).then(data.reload));
+    confirm(question, async () => {
+      refuseConflict(guard, await latest("guards", "project", project), filled(settings));
+      await change("PUT", `guards/${project}`, filled(settings)).then(data.reload);
+    });
   }
 
   /** @param {Row} row */

@@ -2,6 +2,7 @@
 // API keys: the security role manages them, and the audit role approves them.
 
 import { change, get, list } from "./api.js";
+import { latest, refuseConflict } from "./conflicts.js";
 import { button, confirm, h } from "./dom.js";
 import { changed, choice, grid, several, text } from "./forms.js";
 import { Loaded, listing, muted, toolbar } from "./parts.js";
@@ -280,6 +281,9 @@ function edit({ state, reload }, key) {
     async () => {
       const changes = policy.changes();
       try {
+        const current = await latest("keys", "id", key.id);
+        refuseConflict(key, current, changed({ note }));
+        refuseConflict(key.policy, current.policy, changes);
         if (Object.keys(changes).length > 0) await change("PUT", `keys/${key.id}/policy`, changes);
         if (note.isChanged()) await change("PUT", `keys/${key.id}/note`, { note: note.read() });
         state.notify(await saved(key.id, changes));
@@ -305,9 +309,11 @@ function rotate(context, key) {
   const { project, note, max_concurrent, roles } = key;
   const policy = { ...key.policy, ...(pending && { operations: undefined }) };
   const effect = t("This creates a key with the same settings. Both work until you revoke the old one.");
-  confirm({ ...question, effect }, () =>
-    issue(context, "keys", { project, note, max_concurrent, roles, pair, pending, policy }),
-  );
+  confirm({ ...question, effect }, async () => {
+    // The successor must not get back a scope or a quota that the key has lost.
+    refuseConflict(key, await latest("keys", "id", key.id), { policy });
+    return issue(context, "keys", { project, note, max_concurrent, roles, pair, pending, policy });
+  });
 }
 
 /** @param {Context} context @param {Key} key */

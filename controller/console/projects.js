@@ -2,6 +2,7 @@
 // Tenants and their projects.
 
 import { change, list } from "./api.js";
+import { latest, refuseConflict } from "./conflicts.js";
 import { button, confirm, h } from "./dom.js";
 import { amount, changed, choice, converted, filled, flag, grid, more, text } from "./forms.js";
 import { Loaded, listing, muted, toolbar } from "./parts.js";
@@ -18,16 +19,18 @@ export function projects(state) {
   /**
    * @param {Kind} kind
    * @param {string} name
-   * @param {boolean} isNew
+   * @param {Project | Tenant | undefined} was
    * @param {Fields & {policy?: Partial<Policy>}} order
    */
-  async function store(kind, name, isNew, order) {
+  async function store(kind, name, was, order) {
     // These would vanish from the URL, so the controller could not explain them.
     if (["", ".", ".."].includes(name)) throw new Error(t("The name must begin with a letter or digit."));
+    const current = await latest(kind, "id", name);
     // The same call creates and changes.
-    if (isNew && (await list(kind)).some((/** @type {{id: string}} */ one) => one.id === name)) {
-      throw new Error(t("{0} exists already. Choose another name, or edit it.", name));
-    }
+    if (!was && current) throw new Error(t("{0} exists already. Choose another name, or edit it.", name));
+    const { policy = {}, ...settings } = order;
+    refuseConflict(was, current, settings);
+    if (was && "policy" in was) refuseConflict(was.policy, current.policy, policy);
     await change("PUT", `${kind}/${encodeURIComponent(name)}`, order);
     state.notify(await saved(name, order.policy));
     await data.reload();
@@ -52,7 +55,7 @@ export function projects(state) {
         wide: true,
       },
       () =>
-        store("projects", name.read(), !was, {
+        store("projects", name.read(), was, {
           ...changed({ display_name, ...settings }),
           tenant: tenant.read(),
           policy: policy.changes(),
@@ -71,7 +74,7 @@ export function projects(state) {
         fields: grid({ name, ...settings }),
         wide: true,
       },
-      () => store("tenants", name.read(), !was, was ? changed(settings) : filled(settings)),
+      () => store("tenants", name.read(), was, was ? changed(settings) : filled(settings)),
     );
   }
 

@@ -2,6 +2,7 @@
 // The hosted providers in the controller's settings, and the projects whose data may leave the site for each.
 
 import { change, get, list } from "./api.js";
+import { latest, refuseConflict } from "./conflicts.js";
 import { button, confirm, h } from "./dom.js";
 import { choice, flag } from "./forms.js";
 import { Loaded, action, failure, listing, toolbar } from "./parts.js";
@@ -35,9 +36,14 @@ export function providers(state) {
       verb: t("Allow"),
       danger: true,
     };
-    confirm(question, () =>
-      change("PUT", path(provider, project.read()), { documents: documents.read() }).then(data.reload),
-    );
+    confirm(question, async () => {
+      /** @type {Provider | undefined} */
+      const current = await latest("providers", "name", provider.name);
+      const permission = current?.projects.find((one) => one.project === project.read());
+      const order = { documents: documents.read() };
+      refuseConflict(was, permission, order);
+      await change("PUT", path(provider, project.read()), order).then(data.reload);
+    });
   }
 
   /** @param {Provider} provider @param {string} project */

@@ -2,6 +2,7 @@
 // The dialog that creates a route, or replaces one as a whole.
 
 import { change, get, list } from "./api.js";
+import { latest, refuseConflict } from "./conflicts.js";
 import { button, confirm, h } from "./dom.js";
 import { amount, choice, grid, text } from "./forms.js";
 import { t } from "./text.js";
@@ -52,10 +53,15 @@ export async function editRoute(state, was) {
     verb: was ? t("Save") : t("Create"),
   };
   confirm(question, async () => {
-    await change("PUT", `routes/${encodeURIComponent(name.read())}`, {
+    const order = {
       targets: targets.chosen().map((row) => ({ deployment: row.model.read(), weight: row.weight.read() })),
       fallbacks: fallbacks.chosen().map((row) => row.model.read()),
-    });
+    };
+    // A new route may replace an alias.
+    const shown = was ?? routes.find((one) => one.name === name.read());
+    // A hosted model is saved among the others, so any change to it conflicts.
+    refuseConflict(shown, await latest("routes", "name", name.read()), { ...order, hosted: undefined });
+    await change("PUT", `routes/${encodeURIComponent(name.read())}`, order);
     state.notify(t("Saved {0}.", name.read()));
     await state.refresh();
   });

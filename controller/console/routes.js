@@ -2,6 +2,7 @@
 // Routes: where the requests for a name go, how each target fares, and their weights.
 
 import { SLOW_MS, change, get } from "./api.js";
+import { latest, refuseConflict } from "./conflicts.js";
 import { button, confirm, h } from "./dom.js";
 import { amount, changed, grid } from "./forms.js";
 import { Loaded, action, listing, matching, muted, toolbar } from "./parts.js";
@@ -122,8 +123,13 @@ function changeWeights(state, { name, targets }) {
     verb: t("Save"),
   };
   confirm(question, async () => {
+    const current = await latest("routes", "name", name);
+    refuseConflict(weightsOf(targets), current && weightsOf(current.targets), changed(weights));
     await change("PUT", `routes/${encodeURIComponent(name)}/weights`, { weights: changed(weights) });
     state.notify(t("Saved {0}.", name));
     await state.refresh();
   });
 }
+
+/** @param {Route["targets"]} targets */
+const weightsOf = (targets) => Object.fromEntries(targets.map((one) => [one.deployment, one.weight]));

@@ -2,6 +2,7 @@
 // A deployment's number of replicas, and the bounds within which it follows the load.
 
 import { change } from "./api.js";
+import { latest, refuseConflict } from "./conflicts.js";
 import { report } from "./deploy.js";
 import { confirm, h } from "./dom.js";
 import { amount, changed, converted, grid, more } from "./forms.js";
@@ -27,14 +28,19 @@ export function scale(state, { name, wanted, options }, ended) {
   const path = `deployments/${encodeURIComponent(name)}`;
   const fields = [grid({ replicas, max_replicas }), more(times)];
   confirm({ title: t("Scale {0}", name), verb: t("Scale"), fields }, async () => {
-    const maximum = most.read() ?? Infinity;
-    if (Number(replicas.read()) > maximum) throw new Error(t("The maximum is below the number of replicas."));
+    const current = await latest("deployments", "name", name);
     const bounds = changed({ max_replicas, ...times });
+    const saving = { ...bounds, ...changed({ wanted: replicas }) };
+    refuseConflict({ wanted, ...options }, current && { ...current, ...current.options }, saving);
+
+    const count = replicas.isChanged() ? replicas.read() : current.wanted;
+    const maximum = (most.isChanged() ? most.read() : current.options.max_replicas) ?? Infinity;
+    if (count > maximum) throw new Error(t("The maximum is below the number of replicas."));
     const setBounds = () => Object.keys(bounds).length > 0 && change("PUT", `${path}/options`, bounds);
     // The bounds must not cross between the two calls.
-    if (maximum >= wanted) await setBounds();
-    const scaled = await change("PUT", `${path}/replicas`, { replicas: replicas.read() });
-    if (maximum < wanted) await setBounds();
+    if (maximum >= current.wanted) await setBounds();
+    const scaled = await change("PUT", `${path}/replicas`, { replicas: count });
+    if (maximum < current.wanted) await setBounds();
     await report(state, scaled);
     await ended();
   });

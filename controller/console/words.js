@@ -2,6 +2,7 @@
 // The word lists of projects, with a box that tries a list before it is saved.
 
 import { SLOW_MS, change, get, list } from "./api.js";
+import { latest, refuseConflict } from "./conflicts.js";
 import { button, confirm, form, h } from "./dom.js";
 import { choice, lines, several } from "./forms.js";
 import { Loaded, inform, listing, muted, panel, remark, toolbar } from "./parts.js";
@@ -75,9 +76,12 @@ function editor(state, project) {
     ),
   );
 
+  /** @type {{text: string} | undefined} */
+  let shown;
   const exists = new Loaded(async () => {
     const isStored = (await list("filters")).some((/** @type {Summary} */ one) => one.project === project);
-    terms.input.value = isStored ? (await get(`${path}?stale=true`, SLOW_MS)).text : "";
+    shown = isStored ? await get(`${path}?stale=true`, SLOW_MS) : undefined;
+    terms.input.value = shown?.text ?? "";
     fixed.hidden = false;
     return isStored;
   }, state.redraw);
@@ -85,6 +89,8 @@ function editor(state, project) {
     confirm(
       { title: t("Save the word list of {0}?", project), effect: t("New requests use it at once."), verb: t("Save") },
       async () => {
+        const current = (await latest("filters", "project", project)) && (await get(path, SLOW_MS));
+        refuseConflict(shown, current, { text: terms.read() });
         const { warnings = [] } = await change("PUT", path, { text: terms.read() });
         state.notify([t("Saved {0}.", project), warnings.map(remark)]);
         await exists.reload();

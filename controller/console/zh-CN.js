@@ -673,6 +673,8 @@ export default {
   "{0} / {1}, via {2}": "{0} / {1}，数据来自 {2}",
   "{0} at once": "并发 {0} 个",
   "{0} calls a day": "每日 {0} 次",
+  "Somebody else has changed this meanwhile, so nothing was saved. Reload the page, and try again.":
+    "该内容已被他人修改，本次未保存。请刷新页面后重试。",
   "{0} exists already. Choose another name, or edit it.": "{0} 已存在。请换一个名称，或直接编辑。",
   "{0} h": "{0} 小时",
   "{0} is larger than {1}. Scale it down.": "{0} 超过 {1}，请缩小后再添加。",

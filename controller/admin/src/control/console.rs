@@ -31,6 +31,7 @@ const FILES: &[(&str, &str)] = files![
     "bars.js",
     "catalogue.js",
     "chat.js",
+    "conflicts.js",
     "deploy.js",
     "differences.js",
     "documents.js",
