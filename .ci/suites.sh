@@ -8,12 +8,12 @@
 . tests/harness/debian.sh
 
 # Those before `tests` compile nothing, and run beside its build. The last two are built ahead.
-DEFAULT_SUITES=(units lint alerts dependencies workflows translations runner tests manual guides chaos cuda clippy)
+DEFAULT_SUITES=(units lint alerts dependencies workflows translations docs runner tests manual guides chaos cuda clippy)
 LONG_SUITES=(slow long-guides clients simulation fuzz memory llama open-webui engines objects playbooks operators alert-faults sites upgrade install bare-metal containers kubernetes gpu cuda-release gpu-servers)
 # These need more of the internet than the package registries.
 ONLINE_SUITES=(advisories)
 # These need neither crates nor room for a build.
-UNCOMPILED_SUITES=(units lint alerts workflows translations runner playbooks)
+UNCOMPILED_SUITES=(units lint alerts workflows translations docs runner playbooks)
 
 # The feature needs no card and no toolkit. Without it, only a few refusals take the place of the kernels.
 # Cargo locks its folder, so clippy needs its own to run beside the tests.
@@ -84,6 +84,11 @@ suite_translations() {
     need node nodejs
     step "translations"
     PYTHONPATH=tests/manual counted python3 -B -m unittest discover -s tests/deploy/operators -p test_translations.py
+}
+
+suite_docs() {
+    step "docs"
+    docs/site/build || missed
 }
 
 suite_runner() {
@@ -357,6 +362,8 @@ pieces_install() { echo package cargo; }
 suite_install() {
     if [ "$1" = package ]; then
         need_release_tools
+        need curl curl
+        need jq jq
         need_programs
         set -- package "$programs"
     fi

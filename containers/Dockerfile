@@ -41,6 +41,7 @@ RUN containers/compile
 
 FROM runtime AS cpu
 COPY --from=cpu-programs /src/bin/ /usr/local/bin/
+COPY --from=cpu-programs /src/share/izar/ /usr/local/share/izar/
 
 FROM ${BUILDER} AS cuda-programs
 WORKDIR /src
@@ -62,6 +63,7 @@ RUN apt-get update \
 FROM runtime AS cuda
 COPY --from=cuda-libraries /opt/cuda/ /opt/cuda/
 COPY --from=cuda-programs /src/bin/ /usr/local/bin/
+COPY --from=cuda-programs /src/share/izar/ /usr/local/share/izar/
 ENV CUDA_PATH=/opt/cuda \
     LD_LIBRARY_PATH=/opt/cuda/lib \
     NVIDIA_DRIVER_CAPABILITIES=compute,utility

@@ -31,8 +31,9 @@ jobs:
             echo "the tag is $GITHUB_REF_NAME, but Cargo.toml has version $version" >&2
             exit 1
           fi
-      # In a step of its own, so that the dependencies' build scripts run without the key.
+      # In steps of their own, so that the dependencies' build scripts and the manual's generator run without the key.
       - run: ansible/release/compile
+      - run: docs/site/build
       - name: Pack and sign
         env:
           RELEASE_KEY: ${{ secrets.RELEASE_KEY }}

@@ -1,4 +1,4 @@
-"""The man pages and shell completions of a release, as its own `izar` writes them."""
+"""The man pages and shell completions of a release, as its own `izar` writes them, and the manual's site."""
 
 import subprocess
 import tempfile
@@ -18,3 +18,11 @@ def files(izar: Path) -> list[tuple[str, bytes, bool]]:
         subprocess.check_output([izar, "man-pages", folder])
         found |= {f"share/man/man1/{page.name}": page.read_bytes() for page in Path(folder).iterdir()}
     return [(name, content, False) for name, content in sorted(found.items())]
+
+
+def site(root: Path) -> list[tuple[str, bytes, bool]]:
+    """The same for the site, which a controller looks for in share/izar/manual, beside its bin."""
+    subprocess.check_output([root / "docs/site/build"])
+    target = root / "target"
+    paths = sorted(path for path in target.glob("share/izar/manual/**/*") if path.is_file())
+    return [(str(path.relative_to(target)), path.read_bytes(), False) for path in paths]

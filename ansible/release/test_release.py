@@ -159,6 +159,12 @@ class Release(unittest.TestCase):
         for name in ("man/man1/izar.1.gz", "bash-completion/completions/izar", "zsh/vendor-completions/_izar", "fish/vendor_completions.d/izar.fish"):
             self.assertIn(f"./usr/share/{name}", listed)
 
+    def test_both_packages_have_the_manual_where_the_controller_looks(self):
+        listed = build.output("dpkg-deb", "--contents", self.package).split()
+        for name in ("index.html", "zh-CN/pagefind/pagefind.js"):
+            self.assertTrue(self.member(f"share/izar/manual/{name}"))
+            self.assertIn(f"./usr/share/izar/manual/{name}", listed)
+
     def test_the_package_has_the_changelog_that_its_manual_links_to(self):
         listed = build.output("dpkg-deb", "--contents", self.package).split()
         self.assertIn("./usr/share/doc/izar/CHANGELOG.md", listed)
