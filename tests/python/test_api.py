@@ -41,7 +41,7 @@ class Api(Cluster):
         for vector in json.loads((ROOT / "tests/golden/signatures.json").read_text()):
             parts = [vector[name] for name in ("secret", "method", "path", "query", "timestamp", "nonce")]
             self.assertEqual(sign(*parts, vector["body"].encode()), vector["signature"])
-            self.assertIn(vector["signature"], (ROOT / "docs/api.md").read_text())
+            self.assertIn(vector["signature"], (ROOT / "docs/signed-api.md").read_text())
 
     def test_the_asynchronous_client_has_the_same_calls(self):
         async def use(pair):
