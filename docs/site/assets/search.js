@@ -49,9 +49,13 @@ async function find(typed) {
 async function load() {
   const baseUrl = new URL(".", document.querySelector(".home").href).pathname;
   const pagefind = await import(`${baseUrl}pagefind/pagefind.js`);
+  // Pagefind reads its language only from the page, and would cut the pairs of a Chinese query again.
+  const { lang } = document.documentElement;
+  document.documentElement.lang = "en";
   // The controller's sandbox allows no worker.
-  await pagefind.options({ baseUrl, basePath: `${baseUrl}pagefind/`, noWorker: true, excerptLength: 40 });
-  return pagefind;
+  const instance = pagefind.createInstance({ baseUrl, noWorker: true, excerptLength: lang === "en" ? 25 : 60 });
+  document.documentElement.lang = lang;
+  return instance;
 }
 
 /** A link to the section of a page that matches best. */

@@ -20,8 +20,8 @@ SOURCES = {
 }
 # Files that only the command line reaches, or whose strings are no messages.
 UNREACHED = {
-    "controller/admin/src/control": "backup clock console controllers disks gpus history objects oidc/provider peer "
-    "pulls routes routes/* sites storage visits",
+    "controller/admin/src/control": "backup clock console controllers disks gpus history manual objects "
+    "oidc/provider peer pulls routes routes/* sites storage visits",
     "controller/hub/src": "folder local",
 }
 # The beginnings of other strings that the console never shows as a message.
