@@ -85,6 +85,9 @@ pub async fn run(options: Options, common: &Common) -> anyhow::Result<()> {
     let b = Model::new(&api, &options.b);
     a.look_up().await?;
     b.look_up().await?;
+    if questions.iter().all(|one| one.expected.is_empty()) {
+        eprintln!("no answer will be judged; for that, fill a column named `expected`");
+    }
 
     // One after the other, because they may share their processors.
     let replies = [
@@ -92,10 +95,13 @@ pub async fn run(options: Options, common: &Common) -> anyhow::Result<()> {
         ask_all(b, &questions, &options).await?,
     ];
     let summary = Summary::new([a.name, b.name], questions, replies);
-    if let Some(path) = &options.csv {
-        trial::save(path, &summary.csv()?)?;
-    }
+    // A full disk must not lose the result of a long run.
+    let written = options
+        .csv
+        .as_deref()
+        .map(|path| trial::save(path, &summary.csv()?));
     show::print(common.json, &summary, Summary::human)?;
+    written.transpose()?;
     ensure!(
         summary.left_out == 0,
         "the comparison leaves out {} of the questions, for lack of an answer",
@@ -115,7 +121,7 @@ async fn ask_all(
         .map(|question| ask(model, question, options))
         .buffered(options.concurrency.into());
 
-    let mut replies = Vec::new();
+    let mut replies: Vec<Reply> = Vec::new();
     let mut last_line = Instant::now();
     while let Some(reply) = pending.next().await {
         let is_denied = |refused: &Refused| matches!(refused.status, 401 | 403);
@@ -126,10 +132,21 @@ async fn ask_all(
             {
                 return Err(error);
             }
-            Err(error) => Reply {
-                error: Some(format!("{error:#}")),
-                ..Reply::default()
-            },
+            Err(error) => {
+                let cause = format!("{error:#}");
+                // The rest may take hours, and fail in the same way.
+                if replies.iter().all(|earlier| earlier.error.is_none()) {
+                    let number = replies.len() + 1;
+                    eprintln!(
+                        "{name}: question {number} failed: {}",
+                        printable::line(&cause)
+                    );
+                }
+                Reply {
+                    error: Some(cause),
+                    ..Reply::default()
+                }
+            }
         });
         if last_line.elapsed() >= PROGRESS_INTERVAL {
             eprintln!("{name}: {} of {}", replies.len(), questions.len());

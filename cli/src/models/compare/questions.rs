@@ -20,7 +20,8 @@ const NO_SEPARATOR: u8 = 0;
 /// The names of each column, without case, spaces and punctuation.
 const QUESTION: &str = "question questions prompt query input instruction q 问题 問題 题目 提问";
 const EXPECTED: &str = "expected expectedanswer expectedanswers expectedoutput answer answers correctanswer \
-    reference referenceanswer target ideal output 答案 预期答案 期望答案 参考答案 标准答案 正确答案";
+    reference referenceanswer target ideal output groundtruth expectedresponse expectedresult \
+    预期结果 期望结果 预期输出 期望输出 參考答案 標準答案 答案 预期答案 期望答案 参考答案 标准答案 正确答案";
 const SYSTEM: &str = "system systemprompt systemmessage 系统提示 系统提示词";
 /// What a row of totals has in the place of a question.
 const TOTAL: &str = "total totals 合计 总计";
@@ -136,7 +137,13 @@ fn read_table(text: &str) -> anyhow::Result<Vec<Question>> {
         let line = || 1 + text[..end - written.len()].matches('\n').count();
         let mut cells = Vec::from_iter(record.iter().map(|cell| separated::value(cell.trim())));
         // Files that were joined repeat their header.
-        if cells == names {
+        let is_header = cells == names;
+        // Above a single column, the title "Questions" is taken for the header.
+        let follows_title =
+            questions.is_empty() && matches!(cells[..], [only] if is_named(only, QUESTION));
+        let is_markdown_rule =
+            written.contains("--") && written.chars().all(|c| "|-: \n".contains(c));
+        if is_header || follows_title || is_markdown_rule {
             continue;
         }
 
@@ -262,9 +269,11 @@ fn is_spreadsheet_notation(cell: &str) -> bool {
             .chars()
             .all(|c| c.is_ascii_digit() || ".,()+-E\u{a0}\u{202f}".contains(c));
     let has_exponent = cell.contains("E+") || cell.contains("E-");
-    let has_decimal_comma = cell
-        .split_once(',')
-        .is_some_and(|(_, rest)| rest.len() != 3 && !rest.contains(['.', ',']));
+    let has_decimal_comma = cell.split_once(',').is_some_and(|(whole, rest)| {
+        let whole = whole.trim_start_matches(['-', '+']);
+        let groups_thousands = rest.len() == 3 && whole.len() <= 3 && whole != "0";
+        !groups_thousands && !rest.contains(['.', ','])
+    });
     let is_accounting = cell.ends_with([')', '-']);
     is_error
         || (is_numeric && (has_exponent || has_decimal_comma || is_accounting || !cell.is_ascii()))
@@ -309,10 +318,13 @@ mod tests {
                 "{file}"
             );
         }
-        assert_eq!(
-            read("question\nTwo, or one?").unwrap(),
-            [question("Two, or one?", &[])]
-        );
+        for file in [
+            "question\nTwo, or one?",
+            "Questions\n\nquestion\nTwo, or one?",
+            "| question | expected |\n| --- | :-- |\n| Two, or one? | |\n",
+        ] {
+            assert_eq!(read(file).unwrap(), [question("Two, or one?", &[])]);
+        }
     }
 
     #[test]
@@ -321,6 +333,8 @@ mod tests {
             (" \n", "no questions"),
             ("q;expected\nSum?;1.250,5", "line 2: `1.250,5`"),
             ("q,expected\nSum?,1.2E+03", "notation"),
+            ("q;ground_truth\nSum?;0,125", "notation"),
+            ("q;expected\nSum?;1250,125", "notation"),
             ("q,expected\nSum?,(3.5)", "notation"),
             ("q,expected\nSum?,#REF!", "notation"),
             (

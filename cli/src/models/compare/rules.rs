@@ -6,6 +6,8 @@
 use clap::ValueEnum;
 use icu_normalizer::ComposingNormalizerBorrowed;
 
+const CHINESE_NUMERALS: &str = "零〇一二两三四五六七八九十百千万亿";
+
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub enum Rule {
     /// The expected words appear anywhere in it
@@ -22,6 +24,12 @@ impl Rule {
         let mut given = units(answer);
         if wanted.is_empty() {
             return answer == expected;
+        }
+        // 四 (4) is not found in 十四 (14).
+        let is_numeral = |c: char| CHINESE_NUMERALS.contains(c);
+        let mut numbers = answer.split(|c: char| !is_numeral(c));
+        if expected.chars().all(is_numeral) && !numbers.any(|number| number == expected) {
+            return false;
         }
         // The choice "A" is not the article.
         let is_choice = wanted == ["A"] && given.len() > 1;
@@ -41,15 +49,22 @@ impl Rule {
 
 fn units(text: &str) -> Vec<String> {
     // A Chinese comma never groups digits.
-    let text = text.replace('，', " ").replace('−', "-");
+    let text = text.replace('，', " ").replace(['−', '–'], "-");
+    // Models write Markdown's headings, and LaTeX's `1{,}000`.
+    let text = text.trim_start_matches('#').replace("{,}", ",");
     let text = ComposingNormalizerBorrowed::new_nfkc().normalize(&text);
     let mut units = Vec::new();
     let mut rest: &str = &text;
     while let Some(first) = rest.chars().next() {
         let mut length = first.len_utf8();
-        if first.is_ascii_digit() {
+        let before = &text[..text.len() - rest.len()];
+        // `.5` is a fraction, but not in `No.5`.
+        let is_bare_fraction = first == '.'
+            && number_length(rest) > 0
+            && (before.is_empty() || before.ends_with([' ', '\n', '-', '=', '(', '$']));
+        if first.is_ascii_digit() || is_bare_fraction {
             // In `3-4` and `COVID-19`, it is a hyphen.
-            let before_sign = text[..text.len() - rest.len()].strip_suffix('-');
+            let before_sign = before.strip_suffix('-');
             let is_negative = before_sign
                 .is_some_and(|text| !text.ends_with(|c: char| c.is_ascii_alphanumeric()));
             length = number_length(rest);
@@ -93,7 +108,8 @@ fn number(written: &str, is_negative: bool) -> String {
         _ => written,
     };
     let sign = if is_negative { "-" } else { "" };
-    format!("{sign}{}", digits.replace(',', ""))
+    let zero = if written.starts_with('.') { "0" } else { "" };
+    format!("{sign}{zero}{}", digits.replace(',', ""))
 }
 
 #[cfg(test)]
@@ -110,6 +126,13 @@ mod tests {
             ("café", "Cafe\u{301}", true),
             ("4", "3-4 days", true),
             ("4", "14, -4, 4.5, 0.4 or 4,000", false),
+            ("4", ".4 or –4", false),
+            ("0.5", "Take .50 mg", true),
+            ("5", "No.5", true),
+            ("1000", r"\boxed{1{,}000}", true),
+            ("四", "十四或四十", false),
+            ("四", "是四。一般如此", true),
+            ("张三", "张三一直在", true),
             ("no", "I know nothing", false),
             ("A", "B is a metal", false),
             ("C++", "C", false),
@@ -118,6 +141,7 @@ mod tests {
             assert_eq!(Rule::Contains.is_met(expected, answer), is_met, "{answer}");
         }
         assert!(Rule::Starts.is_met("是", "是的") && !Rule::Starts.is_met("是", "不是"));
+        assert!(Rule::Starts.is_met("yes", "## Yes") && !Rule::Starts.is_met("yes", ""));
         assert!(Rule::Exact.is_met("yes", "Yes.") && !Rule::Exact.is_met("yes", "Yes and no"));
     }
 }
