@@ -66,8 +66,9 @@ class Scripted(Checks):
         self.assert_part(parts["recall"], "not_judged", "weak or damaged")
         self.assert_part(parts["chat"], "not_judged", "raise --max-tokens")
         self.assert_part(parts["distance"], "not_judged", "--against")
+        (self.folder / "edited.txt").write_text((self.folder / "own.txt").read_text().strip() + "\r\n")
         for reference in ("own.json", "script"):
-            parts = self.check(f"script --text own.txt --against {reference} --only distance")
+            parts = self.check(f"script --text edited.txt --against {reference} --only distance")
             self.assert_part(parts["distance"], "passed", "the limit is 0, for the same numerics id")
         self.assertEqual(self.izar("status")["cache"], before)
 
@@ -79,6 +80,8 @@ class Scripted(Checks):
             "script --against own.json --save own.json": "also an input",
             "script --lengths 9000": "context of 512",
             "script --only perplexity": "script failed: perplexity",
+            "echo --only perplexity": "echo is not judged",
+            "echo --only chat --against echo": "the reference has not passed",
         }.items():
             self.assert_refused(f"check {words}", cause)
 
@@ -111,6 +114,8 @@ class Scripted(Checks):
             part = self.check(f"script --text own.txt --only perplexity --key {key}")["perplexity"]
             self.assert_part(part, "not_judged", "word list")
             self.assertEqual(part["figures"], [])
+        self.assert_refused(f"check script --text own.txt --only perplexity --save no.json --key {key}", "not saved")
+        self.assertFalse((self.folder / "no.json").exists())
 
     def test_a_comparison_leaves_out_failed_requests_and_keeps_answers_as_text(self):
         key = self.filtered("asking", "[birds] block\nnightingale\n")
@@ -123,6 +128,7 @@ class Scripted(Checks):
         rows = list(csv.DictReader((self.folder / "out.csv").read_text("utf-8-sig").splitlines()))
         self.assertEqual((rows[0]["question"], rows[6]["B: script"]), ("France, 首都?", "'=1+1"))
         self.assertIn("still thinking", rows[8]["B result"])
+        self.assertIn("echo: question 8 failed", done.stderr)
         self.assert_refused("compare echo script --questions own.txt", "no column of questions")
 
 

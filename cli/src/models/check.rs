@@ -68,35 +68,55 @@ pub struct Options {
 
 pub async fn run(options: Options, common: &Common) -> anyhow::Result<()> {
     options.check()?;
-    let texts = Text::read_all(&options.texts)?;
+    let mut texts = Text::read_all(&options.texts)?;
+    let against = options.against.as_deref();
+    let file = against
+        .map(Path::new)
+        .filter(|path| path.exists() && !path.is_dir());
+    let saved = file.map(Report::read).transpose()?;
+    if let Some(saved) = &saved {
+        for (text, original) in texts.iter_mut().zip(&saved.texts) {
+            text.restore_spacing(original);
+        }
+    }
+
     let api = Api::new(&options.access, common)?;
     let subject = Subject::find(&api, &options.name, common).await?;
     recall::check_lengths(&options.lengths, subject.context)?;
     let evidence = Evidence::begin(&subject, &texts).await?;
 
-    let reference = match options.against.as_deref() {
-        None => None,
-        Some(file) if Path::new(file).exists() && !Path::new(file).is_dir() => {
-            let saved = Report::read(Path::new(file))?;
+    let reference = match (against, saved) {
+        (None, _) => None,
+        (Some(file), Some(saved)) => {
             evidence.check_comparable(&saved, file)?;
             Some(saved)
         }
-        Some(name) => {
+        (Some(name), None) => {
             let other = Subject::find(&api, name, common).await;
             let other = other.with_context(|| format!("--against: there is no file {name}"))?;
             let begun = Evidence::begin(&other, &texts).await?;
             evidence.check_comparable(&begun, name)?;
             let parts = [Part::Perplexity, Part::Recall, Part::Chat];
-            Some(examine(&other, begun, None, &parts, &options).await.1)
+            let (report, measured) = examine(&other, begun, None, &parts, &options).await;
+            if matches!(report.verdict, Verdict::Failed | Verdict::Error) {
+                eprintln!(
+                    "warning: the reference has not passed its own check:\n{}",
+                    report.human()
+                );
+            }
+            Some(measured)
         }
     };
 
     let (report, evidence) =
         examine(&subject, evidence, reference.as_ref(), &Part::ALL, &options).await;
-    if let Some(path) = &options.save {
-        report.save(path, &evidence)?;
-    }
+    // A full disk must not lose the result of a long run.
+    let written = options
+        .save
+        .as_deref()
+        .map(|path| report.save(path, &evidence));
     show::print(common.json, &report, Report::human)?;
+    written.transpose()?;
     if report.verdict != Verdict::Passed {
         bail!(report.conclusion());
     }

@@ -15,6 +15,8 @@ use super::subject::Subject;
 /// Bits per byte. A model with 135 million parameters needs about 0.9 for the English text, also in 4 bits.
 const SOUND: f64 = 1.4;
 const BROKEN: f64 = 2.0;
+/// No model predicts an unseen text this well.
+const IMPLAUSIBLE: f64 = 0.1;
 
 pub async fn run(subject: &Subject<'_>, texts: &mut [Text]) -> anyhow::Result<Finding> {
     let mut finding = Finding::default();
@@ -53,6 +55,10 @@ pub async fn run(subject: &Subject<'_>, texts: &mut [Text]) -> anyhow::Result<Fi
 
 fn judge(content: &str, bits_per_byte: f64) -> (Verdict, &'static str) {
     match content {
+        ENGLISH | CHINESE if bits_per_byte < IMPLAUSIBLE => (
+            Verdict::NotJudged,
+            "; implausibly good, so try a text of your own with --text",
+        ),
         ENGLISH | CHINESE if bits_per_byte <= SOUND => (Verdict::Passed, ""),
         ENGLISH if bits_per_byte <= BROKEN => (
             Verdict::NotJudged,

@@ -184,6 +184,11 @@ impl Report {
     }
 
     pub fn save(&self, path: &Path, evidence: &Evidence) -> anyhow::Result<()> {
+        ensure!(
+            evidence.texts.iter().any(|text| text.scores.is_some()),
+            "{} is not saved: without log-probabilities, it cannot serve as a reference",
+            path.display()
+        );
         // The file may hold the only report of an engine that no longer runs.
         if path.exists() && !matches!(self.verdict, Verdict::Passed) {
             eprintln!(

@@ -79,6 +79,14 @@ impl Text {
         }
     }
 
+    /// An editor may have changed the file's spaces and line ends since a report was saved.
+    pub fn restore_spacing(&mut self, original: &Self) {
+        let words = self.content.split_whitespace();
+        if words.eq(original.content.split_whitespace()) {
+            self.content.clone_from(&original.content);
+        }
+    }
+
     pub async fn tokenize(&mut self, model: Model<'_>) -> anyhow::Result<()> {
         ensure!(!self.content.trim().is_empty(), "{} is empty", self.name);
         self.tokens = model.tokenize(&self.content, true).await?;
@@ -117,6 +125,15 @@ impl Text {
 async fn after_prefixes(model: Model<'_>, tokens: &[u32], step: usize) -> anyhow::Result<Scores> {
     let mut scores = Scores::default();
     for at in (step..tokens.len()).step_by(step) {
+        // llama.cpp fails if an answer begins inside a character.
+        let (decoded, _) = model
+            .post("/detokenize", json!({ "tokens": &tokens[..at] }))
+            .await?;
+        let prefix = decoded["prompt"].as_str().unwrap_or_default();
+        if prefix.ends_with(char::REPLACEMENT_CHARACTER) {
+            continue;
+        }
+
         let body = json!({ "prompt": &tokens[..at], "logprobs": ALTERNATIVES, "max_tokens": 1 });
         let answer = match model.complete(body).await {
             Err(error) if engine_lacks(&error, "logprobs") => continue,
@@ -150,7 +167,7 @@ impl Scores {
         let losses = self
             .predictions
             .values()
-            .map(|one| Some(-f64::from(one.actual?)));
+            .map(|one| Some(f64::from(one.actual?).abs()));
         Some(losses.sum::<Option<f64>>()? / self.predictions.len() as f64)
     }
 }
