@@ -29,8 +29,8 @@ def index(folder: Path, pages: set[Path]) -> None:
             copy = copies / page.relative_to(folder)
             copy.parent.mkdir(exist_ok=True)
             html = re.sub(r">[^<]+", lambda text: in_pairs(text[0]), page.read_text(encoding="utf-8"))
-            # Pagefind separates blocks in an excerpt only if they end with a letter.
-            html = re.sub(r"0 (?=(</a>)?</(h\d|t[dh])>)", "0. ", html)
+            # Pagefind separates blocks in an excerpt only if no space ends them.
+            html = re.sub(r"0 (?=(</a>)?</(h\d|t[dh])>)", "0", html)
             copy.write_text(html, encoding="utf-8")
         options = ["--site", copies, "--force-language", "en", "--silent"]
         subprocess.run([sys.executable, "-m", "pagefind", *options], check=True)

@@ -4,6 +4,8 @@ import { chineseWords, queries, readable } from "./terms.js";
 
 /** How many pages are listed. */
 const SHOWN = 10;
+/** With this many pages, a looser query would only add noise. */
+const ENOUGH = 3;
 /** The pause in typing after which the search begins. */
 const TYPING_MS = 150;
 
@@ -41,6 +43,7 @@ async function find(typed) {
     for (const result of (await pagefind.search(query)).results) {
       if (found.size < SHOWN && !found.has(result.id)) found.set(result.id, result.data());
     }
+    if (found.size >= ENOUGH) break;
   }
   const pages = await Promise.all(found.values());
   return pages.length > 0 ? pages.map((page) => row(page, typed)) : [element("p", results.dataset.none)];
