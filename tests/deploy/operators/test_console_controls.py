@@ -163,7 +163,7 @@ class English(Single):
         asker = User(self.open(key, locale=self.LOCALE))
         asker.visit("chat")
         asker.fill({"Deployment": "outside"})
-        expect(asker.say("hello")).to_contain_text("402")
+        expect(asker.say("hello")).to_contain_text("unpaid")
         self.assert_sound(asker, "refused")
         user.press("Edit")
         user.front.get_by_role("checkbox").check()
