@@ -10,12 +10,14 @@
 //! of a document look alike.
 
 mod cuts;
+mod keywords;
 mod name;
 mod record;
 mod subject;
 
 use crate::document::{Paragraph, Record};
 use crate::excerpt::number_around;
+pub use keywords::with_keywords;
 pub use name::words as name_words;
 
 /// One or more paragraphs, or a part of one.
@@ -76,6 +78,13 @@ impl Passage {
 
     /// What the search by words finds it by. `name` has the [`name_words`] of its file.
     pub fn searched(&self, name: &str) -> String {
+        match &self.subject {
+            Some(subject) => self.with_document(name) + &keywords::of(name, subject, &self.text),
+            None => self.titled(),
+        }
+    }
+
+    fn with_document(&self, name: &str) -> String {
         let Some(subject) = &self.subject else {
             return self.titled();
         };
@@ -87,7 +96,7 @@ impl Passage {
     /// What a reranker reads. The file's name stays as it is written, so that a word list finds its terms.
     pub fn reranked(&self, filename: &str) -> String {
         let is_meaningless = name_words(filename).is_empty();
-        self.searched(if is_meaningless { "" } else { filename })
+        self.with_document(if is_meaningless { "" } else { filename })
     }
 
     /// Parts its text into what is repeated from elsewhere in its record, and its own.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use izar_common::id::{ItemId, KeyId, TurnId};
 use izar_documents::embedded::{self, NEIGHBOUR_BYTES};
-use izar_documents::passage::Passage;
+use izar_documents::passage::{Passage, with_keywords};
 use izar_inference::error::Error;
 use izar_inference::input::Retrieval;
 use izar_inference::models::Served;
@@ -83,7 +83,9 @@ impl Lookup<'_> {
         let word_weight = self.wanted.word_weight.unwrap_or(ranking::WORD_WEIGHT);
         let (limit, space) = (self.wanted.limit, self.base.space.map(|id| id.0.0));
         self.compute(move || {
-            let queries = Vec::from_iter(queries.iter().map(|(text, vector)| Query {
+            let texts = Vec::from_iter(queries.iter().map(|(text, _)| with_keywords(text)));
+            let pairs = texts.iter().zip(queries.iter());
+            let queries = Vec::from_iter(pairs.map(|(text, (_, vector))| Query {
                 text,
                 vector,
                 word_weight,

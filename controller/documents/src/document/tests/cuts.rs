@@ -37,7 +37,7 @@ fn mended(list: &Arc<List>, passages: &[Passage]) -> String {
         let mut passage = passages[at].clone();
         let neighbours = [at.wrapping_sub(1), at + 1].map(|at| passages.get(at).cloned());
         passage.mend_cuts(list, neighbours, &opening);
-        passage.searched("")
+        passage.reranked("")
     };
     Vec::from_iter((0..passages.len()).map(mend)).join("|")
 }
