@@ -22,6 +22,7 @@ use std::ops::Range;
 
 use half::f16;
 
+use super::division::Part;
 use super::isa::{Isa, LANES, Lanes, Simd, dispatch};
 use super::memory;
 use super::pool::{self, Parts};
@@ -144,6 +145,7 @@ pub fn grouped<T: Stored>(
     values: &mut [T],
     out: &mut [f32],
 ) {
+    let _part = Part::Attention.enter();
     let rows = input.qkv.len() / shape.row();
     let width = shape.heads * shape.dim;
     assert!(
@@ -210,7 +212,12 @@ pub fn grouped<T: Stored>(
         let span = &input.spans[tile.span];
         span.start + tile.rows.end - span.rows.start
     };
-    segments::attend(isa, &Vec::from_iter(tiles.iter().map(length)), &make);
+    segments::attend(
+        isa,
+        shape.dim,
+        &Vec::from_iter(tiles.iter().map(length)),
+        &make,
+    );
     memory::spare(queries);
 }
 
@@ -351,7 +358,7 @@ mod tests {
         (0..BLOCKS as u32).rev().collect()
     }
     const BLOCKS: usize = ROWS.div_ceil(TOKENS);
-    const ROWS: usize = 2 * segments::SEGMENT + 9;
+    const ROWS: usize = 2 * segments::length(SHAPE.dim) + 9;
 
     /// Computes a range of a sequence's rows.
     fn run<T: Stored>(isa: Isa, range: Range<usize>, keys: &mut [T], values: &mut [T]) -> Vec<f32> {

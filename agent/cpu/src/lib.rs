@@ -545,7 +545,6 @@ impl Kernels for Flex {
         mut values: FlexTensor,
         call: GroupedCall,
     ) -> (FlexTensor, FlexTensor, FlexTensor) {
-        let _part = division::Part::Attention.enter();
         let qkv = whole(qkv);
         let rows = qkv.layout().shape()[0];
         let width = call.shape.heads * call.shape.dim;
@@ -593,7 +592,6 @@ impl Kernels for Flex {
         mut cache: FlexTensor,
         call: LatentCall,
     ) -> (FlexTensor, FlexTensor) {
-        let _part = division::Part::Attention.enter();
         let (queries, new) = (whole(queries), whole(new));
         let LatentCall { isa, shape, step } = call;
         let rows = new.layout().shape()[0];

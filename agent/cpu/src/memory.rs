@@ -241,6 +241,10 @@ pub fn resize<T: Copy + Send + Sync>(vector: &mut Vec<T>, count: usize, value: T
 impl Scratch {
     pub fn new(count: usize) -> Self {
         let mut lines = SCRATCHES.with_borrow_mut(Vec::pop).unwrap_or_default();
+        if lines.capacity() < count {
+            // Growing would copy the old values. The next step probably needs a little more.
+            lines = Vec::with_capacity(2 * count);
+        }
         if lines.len() < count {
             resize(&mut lines, count, Aligned([0.0; LANES]));
         }

@@ -203,10 +203,10 @@ pub fn swiglu(isa: Isa, gate_up: &[f32], width: usize, out: &mut [f32]) {
 
 /// Caps the gates of [`swiglu`], and the magnitudes of their partners.
 pub fn limit_gates(gate_up: &mut [f32], width: usize, limit: f32) {
-    let lowest = [f32::NEG_INFINITY, -limit].into_iter().cycle();
-    for (half, least) in gate_up.chunks_exact_mut(width).zip(lowest) {
+    each_row(gate_up.len() / width, width, gate_up, |at, half| {
+        let least = [f32::NEG_INFINITY, -limit][at % 2];
         half.iter_mut().for_each(|x| *x = x.clamp(least, limit));
-    }
+    });
 }
 
 /// One row of [`swiglu`].

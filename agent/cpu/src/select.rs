@@ -136,7 +136,9 @@ fn estimate(values: &[f32], count: usize) -> Option<f32> {
     }
     let mut sample = [0.0; SAMPLE];
     for (at, value) in sample.iter_mut().enumerate() {
-        *value = values[at * values.len() / SAMPLE].max(f32::NEG_INFINITY);
+        // At even distances, a text that repeats itself could show the sample only a few of its scores.
+        let place = at * SAMPLE + at * 157 % SAMPLE;
+        *value = values[place * values.len() / (SAMPLE * SAMPLE)].max(f32::NEG_INFINITY);
     }
     Some(threshold(&sample, wanted..=wanted + wanted / 4))
         .filter(|least| *least > f32::NEG_INFINITY)
@@ -149,20 +151,26 @@ fn threshold(values: &[f32], wanted: RangeInclusive<usize>) -> f32 {
     // With the negative ones reversed, the bits of numbers have their order.
     let mirror = |bits: i32| bits ^ (bits >> 31 & i32::MAX);
     let number = |key: i32| f32::from_bits(mirror(key).cast_unsigned());
+    // Adding 0.0 turns -0.0 into 0.0.
+    let keys = values
+        .iter()
+        .map(|value| mirror((value + 0.0).to_bits().cast_signed()));
     let (mut low, mut high) = (i32::MAX, i32::MIN);
-    for value in values {
-        let key = mirror(value.to_bits().cast_signed());
+    for key in keys.clone() {
         (low, high) = (low.min(key), high.max(key));
     }
     while low < high {
         let middle = low.wrapping_add_unsigned(high.abs_diff(low).div_ceil(2));
-        let mut reaching = 0_u32;
-        for value in values {
-            reaching += u32::from(*value >= number(middle));
+        // The ends move on to the nearest values, so that ties end the search. Distances wrap around.
+        let (mut reaching, mut above, mut below) = (0_u32, u32::MAX, 0);
+        for key in keys.clone() {
+            let distance = key.wrapping_sub(middle).cast_unsigned();
+            reaching += u32::from(key >= middle);
+            (above, below) = (above.min(distance), below.max(distance));
         }
         match reaching as usize {
-            count if count > *wanted.end() => low = middle,
-            count if count < *wanted.start() => high = middle - 1,
+            count if count > *wanted.end() => low = middle.wrapping_add_unsigned(above),
+            count if count < *wanted.start() => high = middle.wrapping_add_unsigned(below),
             _ => return number(middle),
         }
     }

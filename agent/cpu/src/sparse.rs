@@ -22,7 +22,7 @@ const PAGE: usize = 48;
 /// A page's weights for one tile, followed by the result of their [`softmax`].
 const WEIGHTS: usize = PAGE + 2;
 
-/// Vectors of channels that a task gathers.
+/// Vectors of channels that a task gathers, if there are fewer pages than threads.
 const GATHERED: usize = 8;
 
 /// The most keys that a task of the indexer scores.
@@ -60,11 +60,12 @@ enum Source<'a> {
     Tile(&'a [f32]),
 }
 
-/// See `Ops::attend_chosen`. `queries` is `[rows, heads, width]`, and `out` is `[rows, heads, rank]`.
+/// See `Ops::attend_chosen`. `queries` is `[rows, heads, width]`, and `out` is `[rows, heads, rank]`. Without
+/// `queries`, they are in `out`, and the results replace them.
 pub fn attend(
     isa: Isa,
     shape: Latent,
-    queries: &[f32],
+    queries: Option<&[f32]>,
     keys: Keys<'_, '_>,
     sinks: Option<&[f32]>,
     out: &mut [f32],
@@ -91,7 +92,7 @@ pub fn attend(
         });
     }
 
-    gather_all(isa, shape, queries, keys, &mut rows);
+    gather_all(isa, shape, queries.unwrap_or(out), keys, &mut rows);
     weigh_all(isa, shape, keys.counts, &mut rows);
 
     let out = Parts::new(out);
@@ -187,12 +188,14 @@ impl Keys<'_, '_> {
 /// Fills the pages and the queries of all rows.
 fn gather_all(isa: Isa, shape: Latent, queries: &[f32], keys: Keys<'_, '_>, rows: &mut [Row<'_>]) {
     let vectors = shape.width.div_ceil(LANES);
-    let band = if pool::threads() > 2 {
+    let pages: usize = keys.counts.iter().map(|count| count.div_ceil(PAGE)).sum();
+    let band = if pages < pool::threads() {
         GATHERED
     } else {
         vectors
     };
-    let mut tasks = Vec::with_capacity(2 * pool::threads());
+    let sources = pages + rows.len() * shape.heads.div_ceil(LANES);
+    let mut tasks = Vec::with_capacity(sources * vectors.div_ceil(band));
     let queries = queries.chunks(shape.heads * shape.width);
     for (row, (own, queries)) in rows.iter_mut().zip(queries).enumerate() {
         for (page, lines) in own.keys.chunks_mut(vectors * PAGE).enumerate() {
@@ -222,7 +225,7 @@ fn gather_all(isa: Isa, shape: Latent, queries: &[f32], keys: Keys<'_, '_>, rows
 /// Computes the weights of each page for each tile.
 fn weigh_all(isa: Isa, shape: Latent, counts: &[usize], rows: &mut [Row<'_>]) {
     let vectors = shape.width.div_ceil(LANES);
-    let mut tasks = Vec::with_capacity(pool::threads());
+    let mut tasks = Vec::with_capacity(rows.iter().map(|row| row.weights.len() / WEIGHTS).sum());
     for (row, count) in rows.iter_mut().zip(counts) {
         let mut weights = row.weights.chunks_mut(WEIGHTS);
         for (page, keys) in row.keys.chunks(vectors * PAGE).enumerate() {
@@ -411,7 +414,7 @@ mod tests {
         let own = |width| numbers(rows.end * width, 2).split_off(rows.start * width);
         let (queries, sinks) = (own(SHAPE.heads * SHAPE.width), numbers(SHAPE.heads, 3));
         let mut out = vec![f32::NAN; rows.len() * SHAPE.heads * SHAPE.rank];
-        attend(isa, SHAPE, &queries, keys, Some(&sinks), &mut out);
+        attend(isa, SHAPE, Some(&queries), keys, Some(&sinks), &mut out);
         let mut scores = vec![f32::NAN; keys.counts.iter().sum()];
         index_scores(isa, &queries, &own(SHAPE.heads), keys, &mut scores);
         [out, scores]

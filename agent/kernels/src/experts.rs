@@ -88,37 +88,44 @@ impl Experts {
     /// Computes the block and adds it to `residual`. Both `x` and `residual` are `[rows, hidden]`.
     pub fn forward_onto(&self, ops: &Ops, x: Input, residual: Tensor<2>) -> Tensor<2> {
         let _part = Part::Experts.enter();
-        let sum = match &self.routed {
+        match &self.routed {
             Routed::Host(blocks) => {
                 let shape = residual.dims();
-                let inputs = [x.clone().into_tensor(), residual].map(cpu::primitive);
+                let inputs = [x.into_tensor(), residual].map(cpu::primitive);
                 let [rows, residual] = inputs.each_ref().map(cpu::slice);
                 let mut sum = blocks.sum(ops, rows, self.router.apply(ops, rows), &[]);
                 pool::chunks(&mut sum, shape[1], |row, sum| {
                     add_scaled(sum, 1.0, &residual[row * shape[1]..]);
                 });
+                let sum = self.shared_onto(ops, rows, sum);
                 inputs.into_iter().for_each(cpu::done);
                 ops.tensor(sum, shape)
             }
             #[cfg(feature = "gpu")]
             Routed::Card(experts) => {
-                experts.forward_onto(x.clone(), self.router.forward(x.clone()), None, residual)
+                let sum =
+                    experts.forward_onto(x.clone(), self.router.forward(x.clone()), None, residual);
+                match &self.shared {
+                    Some(shared) => shared.forward_onto(ops, x, sum),
+                    None => sum,
+                }
             }
-        };
-        self.shared_onto(ops, x, sum)
+        }
     }
 
     /// Computes the block for `x`, `[tokens, hidden]`, in host memory.
     pub fn forward(&self, ops: &Ops, x: Vec<f32>, tokens: &[Token]) -> Vec<f32> {
         let _part = Part::Experts.enter();
-        let shape = [tokens.len(), x.len() / tokens.len()];
         match &self.routed {
             Routed::Host(blocks) => {
                 let sum = blocks.sum(ops, &x, self.router.apply(ops, &x), tokens);
-                values(self.shared_onto(ops, ops.tensor(x, shape).into(), ops.tensor(sum, shape)))
+                let sum = self.shared_onto(ops, &x, sum);
+                spare(x);
+                sum
             }
             #[cfg(feature = "gpu")]
             Routed::Card(_) => {
+                let shape = [tokens.len(), x.len() / tokens.len()];
                 let tokens = self.router.on_card().card().words(tokens.to_vec());
                 values(self.forward_on_card(ops, ops.tensor(x, shape).into(), &tokens))
             }
@@ -138,9 +145,9 @@ impl Experts {
         experts.forward_onto(x.clone(), self.router.forward(x), Some(tokens), shared)
     }
 
-    fn shared_onto(&self, ops: &Ops, x: Input, residual: Tensor<2>) -> Tensor<2> {
+    fn shared_onto(&self, ops: &Ops, x: &[f32], residual: Vec<f32>) -> Vec<f32> {
         match &self.shared {
-            Some(shared) => shared.forward_onto(ops, x, residual),
+            Some(shared) => shared.apply_onto(ops, x, residual),
             None => residual,
         }
     }

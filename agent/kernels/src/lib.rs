@@ -423,7 +423,7 @@ impl Ops {
             counts: &[keys.len()],
             get: &|_, key| Key::F32(keys[key]),
         };
-        self.attend_rows(shape, queries, keys, sinks, out);
+        self.attend_rows(shape, Some(queries), keys, sinks, out);
     }
 
     /// An indexer's score of each key for one token: `Σ weight · relu(query · key)` over its heads. `queries` is

@@ -314,6 +314,27 @@ impl Heads {
 }
 
 impl Mlp {
+    /// Like [`Mlp::forward_onto`], in host memory. Other threads would wait while tensors are made and taken apart.
+    pub(crate) fn apply_onto(&self, ops: &Ops, x: &[f32], residual: Vec<f32>) -> Vec<f32> {
+        let hidden = self.gate_up.inputs();
+        let Linear::Cpu { isa, layer: down } = &self.down else {
+            let [x, residual] = [x.to_vec(), residual].map(|rows| ops.rows(rows, hidden));
+            return values(self.forward_onto(ops, x.into(), residual));
+        };
+        let width = down.weights.inputs();
+        let mut both = self.gate_up.apply(ops, x);
+        if let Some(limit) = self.limit {
+            cpu::rows::limit_gates(&mut both, width, limit);
+        }
+        let mut inner = cpu::memory::room(both.len() / 2);
+        cpu::rows::swiglu(*isa, &both, width, &mut inner);
+        let sum = down.product(*isa, &inner, Some(&residual));
+        [both, inner, residual]
+            .into_iter()
+            .for_each(cpu::memory::spare);
+        sum
+    }
+
     pub fn forward(&self, ops: &Ops, x: impl Into<Input>) -> Tensor<2> {
         self.down.forward(self.gated(ops, x.into()))
     }

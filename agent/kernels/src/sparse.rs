@@ -11,7 +11,7 @@ use half::slice::HalfFloatSliceExt;
 use izar_formats::model::config;
 
 use crate::cpu::division::Part;
-use crate::cpu::memory::{spare, zeros};
+use crate::cpu::memory::zeros;
 use crate::cpu::sparse::Key;
 #[cfg(feature = "gpu")]
 use crate::cuda;
@@ -234,12 +234,11 @@ impl SparseLatent {
             });
         let out = ops.attend_visible(
             shape,
-            &queries,
+            queries,
             None,
             Some(&self.latents),
             &Vec::from_iter(rows),
         );
-        spare(queries);
         ops.tensor(out, [places.len(), shape.heads, shape.rank])
     }
 

@@ -9,6 +9,7 @@ mod segment;
 
 use super::shared_keys::{BAND, Band, ZEROS, finish, pair_up, times};
 use super::{Span, Stored, TOKENS, owners, store_row};
+use crate::division::Part;
 use crate::isa::{Isa, LANES, Lanes, Simd, dispatch};
 use crate::memory::{Line, Scratch};
 use crate::pool::{self, Parts};
@@ -60,6 +61,7 @@ pub fn latent<T: Stored>(
     cache: &mut [T],
     out: &mut [f32],
 ) {
+    let _part = Part::Attention.enter();
     let rows = new.len() / shape.width;
     assert_eq!(
         queries.len(),

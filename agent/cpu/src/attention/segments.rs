@@ -6,16 +6,13 @@
 
 use super::tile::{GroupedBlocks, Query, Weights};
 use super::{Stored, TOKENS};
-use crate::isa::{Isa, dispatch};
+use crate::isa::{Isa, LANES, Portable, Simd, dispatch};
 use crate::memory::Scratch;
 use crate::pool;
 use crate::rows::exp;
 
-/// Positions in a segment. The scores of a tile then stay in the fastest cache.
-pub(super) const SEGMENT: usize = 256;
-
 /// Sharing a context of this length only pays if threads would otherwise have no tile.
-const SHORT: usize = 4 * SEGMENT;
+const SHORT: usize = 1024;
 
 /// With this many tasks for each thread, little time is lost in waiting for the last one.
 const TASKS: usize = 8;
@@ -32,15 +29,21 @@ pub struct Tile<'a, T> {
     pub queries: Vec<Query<'a>>,
 }
 
+/// Positions in a segment, for heads of this width. Narrow ones need more, to outweigh a segment's fixed costs.
+pub const fn length(dim: usize) -> usize {
+    if dim < 128 { 512 } else { 256 }
+}
+
 /// Computes the tiles that `make` returns, once for each index of `lengths`, which are their contexts.
 pub fn attend<'a, T: Stored>(
     isa: Isa,
+    dim: usize,
     lengths: &[usize],
     make: &(dyn Fn(usize) -> Tile<'a, T> + Sync),
 ) {
     let threads = pool::threads();
     let shortest = if lengths.len() < threads {
-        SEGMENT
+        length(dim)
     } else {
         SHORT
     };
@@ -51,7 +54,7 @@ pub fn attend<'a, T: Stored>(
 
     let (mut first, mut segments) = (0, 0);
     for (at, tile) in long.iter().enumerate() {
-        segments += lengths[*tile].div_ceil(SEGMENT);
+        segments += lengths[*tile].div_ceil(length(dim));
         if segments >= ROUND * threads || at + 1 == long.len() {
             attend_together(isa, pool::map(long[first..=at].iter().copied(), make));
             (first, segments) = (at + 1, 0);
@@ -90,6 +93,14 @@ fn attend_together<T: Stored>(isa: Isa, mut tiles: Vec<Tile<'_, T>>) {
         );
     }
     pool::each(&mut merges, |_, (queries, parts)| {
+        // Other cores wrote the records. Each merge would wait for its own.
+        let size = queries.len() * (queries[0].out.len() + 2);
+        for part in parts.clone() {
+            part[..size]
+                .iter()
+                .step_by(LANES)
+                .for_each(|x| Portable.later(x));
+        }
         for (segment, part) in parts.enumerate() {
             merge(isa, queries, segment, part);
         }
@@ -111,10 +122,11 @@ impl<T: Stored> Tile<'_, T> {
     /// Writes a record for each query that sees the segment: its result, then its [`Weights`]. This thread
     /// will read a `run` of segments, and prefetches no further.
     fn segment(&self, isa: Isa, segment: usize, run: usize, part: &mut [f32]) {
-        let first = segment * SEGMENT;
+        let length = length(self.source.dim);
+        let first = segment * length;
         let table = &self.source.table[first / TOKENS..];
         let source = GroupedBlocks {
-            table: &table[..table.len().min(run * SEGMENT / TOKENS)],
+            table: &table[..table.len().min(run * length / TOKENS)],
             ..self.source
         };
         let mut queries = Vec::with_capacity(self.queries.len());
@@ -124,7 +136,7 @@ impl<T: Stored> Tile<'_, T> {
                 let (out, tail) = record.split_at_mut(source.dim);
                 queries.push(Query::new(
                     query.query,
-                    SEGMENT.min(query.visible - first),
+                    length.min(query.visible - first),
                     out,
                 ));
                 tails.push(tail);
@@ -139,7 +151,7 @@ impl<T: Stored> Tile<'_, T> {
     fn segments(&self) -> usize {
         self.queries
             .last()
-            .map_or(0, |query| query.visible.div_ceil(SEGMENT))
+            .map_or(0, |query| query.visible.div_ceil(length(self.source.dim)))
     }
 
     fn record(&self) -> usize {
@@ -159,7 +171,7 @@ fn merge(isa: Isa, queries: &mut [Query<'_>], segment: usize, part: &[f32]) {
         if segment == 0 {
             query.out.copy_from_slice(&record[..dim]);
             query.weights = later;
-        } else if query.visible > segment * SEGMENT {
+        } else if query.visible > segment * length(dim) {
             let largest = query.weights.largest.max(later.largest);
             let own = query.weights.sum * exp(query.weights.largest - largest);
             let other = later.sum * exp(later.largest - largest);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::Entries;
 use crate::choices::{Chooser, Visit};
 use crate::cpu::division::Part;
-use crate::cpu::memory::{Scratch, room};
+use crate::cpu::memory::{Scratch, room, spare};
 use crate::cpu::pool;
 use crate::cpu::sparse::{self, Key, Keys};
 use crate::{Backend, Latent, Ops, reference};
@@ -67,14 +67,18 @@ impl Ops {
     pub fn attend_visible(
         &self,
         shape: Latent,
-        queries: &[f32],
+        queries: Vec<f32>,
         sinks: Option<&[f32]>,
         source: Option<&Entries>,
         rows: &[Visible<'_>],
     ) -> Vec<f32> {
         let _part = Part::Attention.enter();
         let (width, rank) = (shape.heads * shape.width, shape.heads * shape.rank);
-        let mut out = room(rows.len() * rank);
+        let (mut out, queries) = if rank == width {
+            (queries, None)
+        } else {
+            (room(rows.len() * rank), Some(queries))
+        };
         pool::batches(&mut out, rank, |first, out| {
             let rows = &rows[first..][..out.len() / rank];
             let counts = rows
@@ -90,14 +94,12 @@ impl Ops {
                     }
                 },
             };
-            self.attend_rows(
-                shape,
-                &queries[first * width..][..rows.len() * width],
-                keys,
-                sinks,
-                out,
-            );
+            let queries = queries
+                .as_ref()
+                .map(|all| &all[first * width..][..rows.len() * width]);
+            self.attend_rows(shape, queries, keys, sinks, out);
         });
+        queries.into_iter().for_each(spare);
         out
     }
 
@@ -142,10 +144,11 @@ impl Ops {
         results
     }
 
+    /// See [`sparse::attend`].
     pub(crate) fn attend_rows(
         &self,
         shape: Latent,
-        queries: &[f32],
+        queries: Option<&[f32]>,
         keys: Keys<'_, '_>,
         sinks: Option<&[f32]>,
         out: &mut [f32],
@@ -153,6 +156,7 @@ impl Ops {
         if let Backend::Cpu(isa) = self.backend {
             return sparse::attend(isa, shape, queries, keys, sinks, out);
         }
+        let queries = queries.unwrap_or(out).to_vec();
         let rows = queries
             .chunks(shape.heads * shape.width)
             .zip(out.chunks_mut(shape.heads * shape.rank));

@@ -23,7 +23,7 @@ use izar_models::state::StateChange;
 use izar_models::{Batch, CausalLm, Options, Wants};
 
 /// The prompt whose keys fill the caches, and the state after it.
-const PROMPT: usize = 512;
+const PROMPT: usize = 256;
 const AFTER_PROMPT: Name = [0; _];
 
 const STREAMS: [usize; 3] = [1, 2, 8];
@@ -34,6 +34,10 @@ const BLOCKS: usize = CONTEXTS[1] / TOKENS + 1;
 
 /// A later chunk of a prompt. Beside running answers, a worker takes about this many tokens at a time.
 const CHUNK: usize = 64;
+
+/// Steps are repeated, because the first one allocates memory, and one interrupt would decide a short one's result.
+const REPEAT_FOR: Duration = Duration::from_secs(5);
+const REPEATS: usize = 7;
 
 struct Bench {
     threads: usize,
@@ -98,7 +102,7 @@ fn load(name: &str, experts: usize) -> Result<Box<dyn CausalLm>> {
 
 impl Bench {
     fn measure(&self, name: &str, model: &mut dyn CausalLm) {
-        let prompt = self.record(model, &step(1, 0, PROMPT), 1);
+        let prompt = self.record(model, &step(1, 0, PROMPT));
         self.print(name, &format!("a prompt of {PROMPT}"), &prompt);
 
         let computed = PROMPT / TOKENS;
@@ -108,13 +112,12 @@ impl Bench {
             states: vec![StateChange::Save(0, AFTER_PROMPT)],
             ..Batch::default()
         });
-        let chunk = self.record(model, &step(1, CONTEXTS[0], CHUNK), 1);
+        let chunk = self.record(model, &step(1, CONTEXTS[0], CHUNK));
         self.print(name, &format!("{CHUNK} more tokens at 8K"), &chunk);
 
         for context in CONTEXTS {
             for streams in STREAMS {
-                // Short steps are repeated, because one interrupt would decide their result.
-                let trace = self.record(model, &step(streams, context, 1), 2 + 4 / streams);
+                let trace = self.record(model, &step(streams, context, 1));
                 let plural = if streams > 1 { "s" } else { "" };
                 self.print(
                     name,
@@ -125,10 +128,15 @@ impl Bench {
         }
     }
 
-    fn record(&self, model: &mut dyn CausalLm, batch: &Batch, rounds: usize) -> Trace {
+    fn record(&self, model: &mut dyn CausalLm, batch: &Batch) -> Trace {
         let mut once = || division::record(self.threads, || model.forward(batch)).1;
         let mut trace = once();
-        for _ in 1..rounds {
+        let work: Duration = trace
+            .stretches(self.costs)
+            .iter()
+            .map(|stretch| stretch.work)
+            .sum();
+        for _ in 0..(REPEAT_FOR.div_duration_f64(work) as usize).clamp(1, REPEATS) {
             trace.repeat(once());
         }
         trace

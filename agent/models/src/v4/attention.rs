@@ -199,10 +199,10 @@ impl Attention {
             },
         });
         let visible: Vec<_> = visible.collect();
-        let out = step
+        let queries = std::mem::take(heads);
+        *heads = step
             .ops
-            .attend_visible(self.shape, heads, Some(&self.sinks), source, &visible);
-        spare(std::mem::replace(heads, out));
+            .attend_visible(self.shape, queries, Some(&self.sinks), source, &visible);
         pool::chunks(heads, self.shape.heads * dim, |row, heads| {
             step.rows[row].angles[rotation].inverse().rotate(heads, dim);
         });
