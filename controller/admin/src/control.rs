@@ -68,8 +68,10 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use axum::Router;
 use axum::middleware::from_fn_with_state;
-use axum::{Extension, Router};
+use hyper::body::Incoming;
+use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use izar_admin_types::{self as view, access};
@@ -237,16 +239,23 @@ impl Control {
         gate: Gate,
         stop: CancellationToken,
     ) {
-        let app = match self.identify(&stream, gate).await {
-            Some(caller) => app.layer(Extension(caller)),
+        let caller = self.identify(&stream, gate).await;
+        let app = TowerToHyperService::new(match caller {
+            Some(_) => app,
             None => Router::new().fallback(refuse),
-        };
+        });
+        // A layer on the router would build every route again for each connection.
+        let service = service_fn(move |mut request: hyper::Request<Incoming>| {
+            if let Some(caller) = &caller {
+                request.extensions_mut().insert(caller.clone());
+            }
+            app.call(request)
+        });
         let mut builder = hyper::server::conn::http1::Builder::new();
         builder
             .timer(TokioTimer::new())
             .header_read_timeout(HEADER_TIMEOUT);
-        let connection =
-            builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(app));
+        let connection = builder.serve_connection(TokioIo::new(stream), service);
         tokio::pin!(connection);
         let ended = tokio::select! {
             ended = &mut connection => ended,
