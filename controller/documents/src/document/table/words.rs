@@ -30,12 +30,22 @@ const UNITS: &str = "% ‰ g kg mg μg ug ml l mmol/l mg/l g/l mg/kg mmhg cm mm 
 const REMARK_OPENINGS: &str = "not never do don't avoid monitor stop see contraindicated warning caution danger 警告 注意 警示";
 const PROHIBITIONS: &str = "禁用 慎用 忌用 禁止 严禁 不得 不宜 请勿 切勿 避免";
 
-const SIGNATURES: &str = "签名 签字 签章 盖章 制表人 填表人 signature signed by";
-const SIGNERS: &str = "制表 审核 审核人 审核者 复核 复核人 审批 审批人 批准 批准人 经办 经办人 负责人 填报人 核对 核对人 检验者 报告人 \
-    approved checked reviewer approver";
+#[rustfmt::skip]
+const SIGNATURES: &[&str] = &[
+    "签名", "签字", "签章", "盖章", "制表人", "填表人", "signature", "signed", "by",
+];
+#[rustfmt::skip]
+const SIGNERS: &[&str] = &[
+    "制表", "审核", "审核人", "审核者", "复核", "复核人", "审批", "审批人", "批准", "批准人",
+    "经办", "经办人", "负责人", "填报人", "核对", "核对人", "检验者", "报告人", "approved", "checked",
+    "reviewer", "approver",
+];
 
-const CORNERS: &str =
-    "项目 科目 指标 参数 字段 类别 item parameter field property indicator category";
+#[rustfmt::skip]
+const CORNERS: &[&str] = &[
+    "项目", "科目", "指标", "参数", "字段", "类别", "item", "parameter", "field", "property",
+    "indicator", "category",
+];
 
 pub(super) const NUMERALS: &str = "一二三四五六七八九十";
 
@@ -164,7 +174,8 @@ pub(super) fn has_digit(text: &str) -> bool {
 
 /// Whether a text is one number, without a unit of letters.
 pub(super) fn is_number(text: &str) -> bool {
-    has_digit(text) && shape(text).all(|c| "%()$€£¥￥*".contains(c))
+    has_digit(text)
+        && shape(text).all(|c| matches!(c, '%' | '(' | ')' | '$' | '€' | '£' | '¥' | '￥' | '*'))
 }
 
 /// Whether a text begins with a number, as `5 mg`, `<0.1` and dates do.
@@ -190,16 +201,16 @@ fn shape(text: &str) -> impl Iterator<Item = char> {
     let unsigned = text.trim_start_matches(['-', '+', '−', '–']);
     unsigned
         .chars()
-        .filter(|c| !c.is_ascii_digit() && !".,' ".contains(*c))
+        .filter(|c| !matches!(c, '0'..='9' | '.' | ',' | '\'' | ' '))
 }
 
 /// Whether what stands before any colon ends with one of the words.
-fn label_ends_with(text: &str, words: &str) -> bool {
+fn label_ends_with(text: &str, words: &[&str]) -> bool {
     let label = text.split([':', '：', '(', '（']).next().unwrap_or(text);
     if label.len() > WORD_BYTES {
         return false;
     }
-    let mut words = words.split(' ');
+    let mut words = words.iter().copied();
     if label.is_ascii() {
         let last = label.split_whitespace().next_back().unwrap_or("");
         return words.any(|word| word.eq_ignore_ascii_case(last));
