@@ -1,21 +1,18 @@
 #!/usr/bin/env python3
 """Counts how often a question that names one of many documents of one template finds its passage among five.
 
-    tests/bench/retrieval.py IZAR READY_FILE [--model MODEL] [--language en|zh] [--reranker MODEL]
+    tests/bench/retrieval.py READY_FILE [--model MODEL] [--language en|zh] [--reranker MODEL]
 
 It needs a running `izar dev --ready-file READY_FILE`. Each discharge letter has one number only in its file's
-name, and another number and its patient only in lines below the common title. It also prints the processor time
-that the cluster takes to read and index them. It fails below 95 %.
+name, and another number and its patient only in lines below the common title. It fails below 95 %.
 """
 
 import argparse
 import itertools
 import json
-import os
 import random
 import ssl
-import subprocess
-import tempfile
+import time
 from pathlib import Path
 from typing import NamedTuple
 
@@ -65,16 +62,8 @@ LANGUAGES = {
 }
 
 
-def cpu_seconds(pid: int) -> float:
-    """Of a process, and of all that it has started."""
-    ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:15]
-    children = subprocess.run(["pgrep", "-P", str(pid)], capture_output=True, check=False).stdout.split()
-    return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK") + sum(cpu_seconds(int(child)) for child in children)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("izar")
     parser.add_argument("ready", type=Path)
     parser.add_argument("--model", default="all-minilm-l6-v2")
     parser.add_argument("--language", choices=LANGUAGES, default="en")
@@ -98,20 +87,19 @@ def main() -> None:
     ]
     store = api.post("/vector_stores", json={"model": options.model}).raise_for_status().json()["id"]
 
-    def search(query: str, reranker: str | None = None) -> list[tuple[str, str]]:
+    def search(query: str, reranker: str | None) -> list[tuple[str, str]]:
         body = {"query": query, "max_num_results": 5, "ranking_options": {"reranker": reranker}}
         hits = api.post(f"/vector_stores/{store}/search", json=body).raise_for_status().json()["data"]
         return [(hit["filename"], hit["heading"].rpartition(" > ")[2]) for hit in hits]
 
-    before = sum(cpu_seconds(process["pid"]) for process in ready["processes"])
-    with tempfile.TemporaryDirectory() as folder:
-        for letter in letters:
-            Path(folder, language.filename.format(**letter)).write_text(language.letter.format(**letter))
-        add = [options.izar, "knowledge", "--ready-file", options.ready, "add", store, folder]
-        subprocess.run(add, check=True, capture_output=True)
-    search("the index is complete once a search answers")
-    seconds = sum(cpu_seconds(process["pid"]) for process in ready["processes"]) - before
-    print(f"reading and indexing: {1000 * seconds / len(letters):.0f} ms of processor time for each document")
+    ids = []
+    for letter in letters:
+        file = (language.filename.format(**letter), language.letter.format(**letter))
+        upload = api.post("/files", data={"purpose": "assistants"}, files={"file": file})
+        ids.append(upload.raise_for_status().json()["id"])
+    api.post(f"/vector_stores/{store}/file_batches", json={"file_ids": ids}, timeout=None).raise_for_status()
+    while api.get(f"/vector_stores/{store}").raise_for_status().json()["status"] != "completed":
+        time.sleep(2)
 
     counts = []
     for kind, naming in language.namings.items():

@@ -1,5 +1,6 @@
 """What models, providers, guards and clients read of a user's text."""
 
+import base64
 import json
 import os
 import random
@@ -179,6 +180,22 @@ class Gate(routes.Hosting):
             *passages, question = re.findall(LABEL, self.sent()["messages"][-1]["content"])
             self.assertEqual((passages[0], len(set(passages))), (question, len(passages)))
         self.assertNotIn("1101011990", readable([self.provider.requests, self.guard.checks]))
+
+    def test_a_shortened_title_has_no_part_of_a_term_that_was_listed_after_indexing(self):
+        title = "文" * 97 + "欧阳娜娜的记录"
+        mail = f"MIME-Version: 1.0\nContent-Type: text/plain; charset=utf-8\nSubject: {title}\n\nTake it."
+        record = json.dumps({"title": title[6:], "notes": ["Take it.", "x" * 200]})
+        letter = "Case 4701 欧阳\n娜娜 is well.\n\n" + "Take it. " * 40
+        searches = [self.store([text]) for text in (mail, record, letter)]
+        self.set_list("[people] mask\n欧阳娜娜")
+        for search in searches:
+            sources = self.ask("far", "Take it?", file_search=search).json()["sources"]
+            self.assertIn("Take it.", readable(sources))
+            self.assertNotIn("欧", readable([sources, self.sent()]))
+        data = "data:message/rfc822;base64," + base64.b64encode(mail.encode()).decode()
+        self.ask("far", [{"type": "file", "file": {"filename": f"{'a' * 101}{title}.eml", "file_data": data}}])
+        self.assertIn("文…", readable(self.sent()))
+        self.assertNotIn("欧", readable(self.sent()))
 
     def test_a_stored_label_keeps_its_meaning_and_another_project_has_others(self):
         self.set_list(f"[personal] mask {KINDS}")

@@ -16,8 +16,10 @@ from concurrent.futures import ThreadPoolExecutor
 from cluster import HELLO, IZAR, ROOT, Cluster, until
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from openai import BadRequestError
 from sites import CHAT, A, B, Sites
 from test_knowledge import add, found
+from test_sources import post
 from test_storage import read
 
 
@@ -185,6 +187,13 @@ class OneSite(Replacing):
         self.check_data(contexts)
         self.check_model()
         self.assertEqual(self.openai(at=leader).files.content(large.id).read(), content)
+
+        # A new copy has another digest.
+        api = self.openai()
+        post(api, self.document, "withdraw")
+        with self.assertRaisesRegex(BadRequestError, "which is withdrawn"):
+            add(api, self.store, ("menu.txt", b"Fridays bring herring."))
+        post(api, self.document, "reinstate")
 
         new_backup = self.izar(f"backup --incremental --to {self.backups}")["kept_as"]
         verified = self.izar(f"backup verify {new_backup} --master-key {self.new}")

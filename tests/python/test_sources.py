@@ -142,6 +142,27 @@ class Sources(Ward):
         self.assertEqual(download[-1].read_bytes(), formulary())
         self.assertIn("exists", self.command(*download, status=1))
 
+    def test_a_chinese_name_is_found_whatever_follows_it_in_the_question(self):
+        names = ["张秀华", "张秀英"]
+        for at, name in enumerate(names):
+            add(self.api, self.store, (f"{at}.md", f"# 出院记录\n\n姓名：{name}\n\n## 经过\n\n好转。".encode()))
+        for at, name in enumerate(names):
+            self.assertEqual(found(self.api, self.store, f"{name}住了多久？")[:2], [f"{at}.md"] * 2)
+
+    def test_a_copy_of_a_withdrawn_document_is_refused_alone_and_in_a_batch(self):
+        api, stores, store = self.api, self.api.vector_stores, self.store
+        wrong = add(api, store, ("dose.md", b"Dose: 35 mg."))
+        post(api, wrong, "withdraw")
+        copy, corrected = upload(api, "copy.md", b"Dose: 35 mg.").id, upload(api, "dose.md", b"Dose: 15 mg.").id
+        refusal = (openai.BadRequestError, f"{copy} has the same content as {wrong.id}")
+        self.assertRaisesRegex(*refusal, stores.files.create, store.id, file_id=copy)
+        self.assertRaisesRegex(*refusal, stores.file_batches.create, store.id, file_ids=[corrected, copy])
+        self.assertEqual(stores.retrieve(store.id).file_counts.total, 1)
+        self.assertFalse(stores.files.create(store.id, file_id=corrected).withdrawn)
+        self.assertFalse(stores.files.create(stores.create().id, file_id=copy).withdrawn)
+        post(api, wrong, "reinstate")
+        self.assertFalse(stores.files.create(store.id, file_id=copy).withdrawn)
+
     def test_the_command_line_adds_no_copy_of_a_withdrawn_document(self):
         add(self.api, self.store, ("valid.md", b"Dose: 15 mg."))
         post(self.api, add(self.api, self.store, ("wrong.md", b"Dose: 35 mg.")), "withdraw")

@@ -59,6 +59,8 @@ class Sources(Single):
 
     def test_a_withdrawn_document_leaves_the_playground_and_searching_opens_no_original(self):
         self.base("rules", {"rule.md": b"Wear gloves."})
+        (self.folder / "copy.md").write_text("Wear gloves.")
+        refusals = dict(zip(LOCALES, ("which is withdrawn", "内容相同"), strict=True))
         reader = self.chatter(",search")
         reader.fill({"Knowledge base": "rules"})
         for locale in LOCALES:
@@ -69,6 +71,9 @@ class Sources(Single):
                 editor.press(verb)
                 editor.submit(verb)
                 expect(editor.row("rule.md").locator(".badge")).to_have_text(editor.t(state))
+                if state == "withdrawn":
+                    editor.choose("Choose files", self.folder / "copy.md")
+                    expect(editor.front).to_contain_text(refusals[locale])
                 self.photograph(editor.page, f"{state}-{locale}")
                 expect(reader.say("Gloves?").locator(".passage")).to_have_count(count)
         expect(reader.front.locator(".passage button")).to_have_count(0)
