@@ -42,12 +42,17 @@ class Models(Reader):
         self.follow()
 
     def test_checking(self):
-        self.start()
+        self.start("--embeddings false")
         self.open("checking")
+        # A busy machine needs more than the default budget.
+        self.names["--save f32.json"] = "--save f32.json --lengths 1024"
         self.follow(until="izar models pull")
-        # These steps need eight cards. The two small deployments stand in for their result.
+        # The steps that are left out need eight cards. The two small deployments stand in for their result.
+        self.take(until="export IZAR_ENDPOINT")
+        self.follow(until="izar models check v41")
+        self.assertIn("f32.0: equal", self.do("izar models check f32 --only equality"))
         self.take(until="izar models compare")
-        self.names |= {"v41-izar": "int4", "v41": "f32"}
+        self.names |= {"v41-izar": "int4", "v41": "f32", "--csv": "--max-tokens 24 --csv"}
         self.do(f"cat >questions.csv <<'END'\n{self.block('question,expected').strip()}\nEND")
         self.follow()
 
