@@ -14,6 +14,7 @@ passes token 0 to `common_batch_add`, and so always reads the same experts: make
 """
 
 import argparse
+import dataclasses
 import json
 import re
 import shlex
@@ -30,7 +31,7 @@ llamacpp = import_module("llamacpp")
 
 ROOT = Path(__file__).resolve().parents[2]
 # What each stream generates.
-TOKENS = 32
+TOKENS = 64
 # After longer prompts, only one stream is measured: reading eight of them would take most of the time.
 SHORT_PROMPT = 256
 LONGEST_PROMPT = 16_000
@@ -42,7 +43,7 @@ def main() -> None:
     rows = []
     for shape in options.shapes:
         for prompt in options.prompts:
-            for work, ours, theirs in compare(options, model(shape), prompt):
+            for work, ours, theirs in compare(options, model(shape, options.layers), prompt):
                 rows.append({"shape": shape, "work": work, "izar": ours, "peer": theirs})
                 print(f"| {shape} | {work} | {ours:.1f} | {theirs:.1f} | {ours / theirs:.2f} |", flush=True)
     if options.json:
@@ -58,6 +59,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--shapes", nargs="+", default=list(shapes_gguf.SHAPES), help="%(default)s, or GGUF files")
     parser.add_argument("--earlier", metavar="IZAR", help="another build instead of a peer; also compares peak memory")
     parser.add_argument("--prompts", nargs="+", type=int, default=[128, 2048, 8192], help="their lengths in tokens")
+    parser.add_argument("--layers", type=int, choices=range(1, 9), help="fewer make a shorter run")
     parser.add_argument("--threads", type=int, default=2)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results there, for shapes_chart.py")
@@ -78,13 +80,15 @@ def arguments() -> argparse.Namespace:
     return options
 
 
-def model(shape: str) -> Path:
+def model(shape: str, layers: int | None) -> Path:
     if shape not in shapes_gguf.SHAPES:
         return Path(shape)
-    path: Path = llamacpp.cache() / "bench" / f"deepseek-{shape.lower()}-shape.Q4_0.gguf"
+    sizes = shapes_gguf.SHAPES[shape]
+    sizes = dataclasses.replace(sizes, layers=layers or sizes.layers)
+    path: Path = llamacpp.cache() / "bench" / f"deepseek-{shape.lower()}-{sizes.layers}-layers.Q4_0.gguf"
     if not path.exists():
         path.parent.mkdir(parents=True, exist_ok=True)
-        shapes_gguf.write(shapes_gguf.SHAPES[shape], path.with_suffix(".part"))
+        shapes_gguf.write(sizes, path.with_suffix(".part"))
         path.with_suffix(".part").rename(path)
     return path
 
