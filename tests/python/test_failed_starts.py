@@ -47,6 +47,13 @@ class FailedStarts(Mocked):
         self.assertRegex(self.fails(f"{change} --wait"), f"(?s){outage}.*on g2.*CUDA out of memory")
         self.assertNotIn("failed_change", self.izar("models deploy m --engine vllm --wait"))
 
+    def test_a_change_that_cannot_be_placed_says_that_the_model_still_serves(self):
+        self.izar("models deploy echo --name kept --wait")
+        self.addCleanup(self.izar, "models undeploy kept")
+        refusal = self.fails("models deploy kept --label room=nowhere --wait")
+        self.assertIn("Previous workers still serve", refusal)
+        self.assertNotIn("undeploy", refusal)
+
     def test_another_kind_of_model_and_a_stop_draw_a_warning(self):
         self.izar(f"models import {ROOT}/tests/golden/bert --name vectors")
         self.izar("models deploy echo --name chat --wait")

@@ -50,7 +50,7 @@ class Threads(Cluster):
         self.assertEqual(self.izar("models deploy fixed --replicas 1")["threads"], 3)
         self.assertIn("threads: 1025", self.fails("models deploy fixed --threads 1025"))
 
-        changes = self.izar("models deploy fixed --threads 0")["changes"]
+        changes = self.izar("models deploy fixed --threads auto")["changes"]
         self.assertEqual(changes, [{"setting": "threads", "from": 3, "to": 0}])
         until(lambda: self.worker("fixed")["threads"]["shared"])
 

@@ -40,7 +40,8 @@ pub struct Deploy {
     /// only if nothing else fits; int16 for embedding models]
     #[arg(long)]
     quant: Option<Quant>,
-    /// Precision of activations with int4 and int8 weights: int8 or int16 [default: int8]
+    /// Precision of activations with int4 and int8 weights: int8, int16, or auto (int8, with
+    /// exceptions such as embedding models) [default: auto]
     #[arg(long)]
     activations: Option<Activations>,
     /// Kernels: auto (the fastest for the processor), reference, portable (on a GPU: without
@@ -57,9 +58,9 @@ pub struct Deploy {
     /// has its own cache; auto takes the fewest GPUs that fit [default: auto with --device cuda, else 1]
     #[arg(long)]
     split: Option<Split>,
-    /// Threads of each replica; 0 means the agent's engine.threads, or else all cores, shared with other
-    /// busy models [default: 0]
-    #[arg(long)]
+    /// Threads of each replica; auto or 0 means the agent's engine.threads, or else all cores, shared with
+    /// other busy models [default: auto]
+    #[arg(long, value_parser = threads)]
     threads: Option<u32>,
     /// What proposes tokens, which speeds up answers and never changes them: ngram (from the prompt),
     /// mtp (the checkpoint's draft layers), a smaller model with the same tokenizer, or none [default:
@@ -117,6 +118,13 @@ pub struct Deploy {
     /// Only show what would change; fail if that does not fit beside what runs now
     #[arg(long, conflicts_with = "wait")]
     dry_run: bool,
+}
+
+fn threads(text: &str) -> Result<u32, &'static str> {
+    match text {
+        "auto" => Ok(0),
+        _ => text.parse().map_err(|_| "expected a whole number, or auto"),
+    }
 }
 
 fn label(text: &str) -> Result<(String, String), String> {

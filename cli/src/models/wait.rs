@@ -30,6 +30,7 @@ pub async fn until_ready(admin: &Admin, first: &DeploymentView) -> anyhow::Resul
     let mut progress = Progress::default();
     // How long the present obstacle may last, and when it began.
     let mut obstructed = None;
+    let mut still_serves = false;
     loop {
         let obstacle = match admin.get::<Deployments>("/v1/deployments").await {
             Ok(all) => {
@@ -47,6 +48,8 @@ pub async fn until_ready(admin: &Admin, first: &DeploymentView) -> anyhow::Resul
                 if is_ready(&view) {
                     return Ok(view);
                 }
+                let mut workers = view.workers.iter();
+                still_serves = workers.any(|one| one.outdated && one.state == ReplicaState::Ready);
                 obstacle(first, &view)
             }
             Err(error) => Some((format!("{error:#}"), AWAY_TIMEOUT)),
@@ -60,6 +63,11 @@ pub async fn until_ready(admin: &Admin, first: &DeploymentView) -> anyhow::Resul
                 .elapsed()
                 >= limit
         {
+            if still_serves {
+                bail!(
+                    "{name} is not ready: {why}\nPrevious workers still serve; correct the change, or undo it"
+                );
+            }
             bail!(
                 "{name} is not ready: {why}\nIzar keeps trying, or restarts the previous workers if it has stopped any; change the deployment, or run: izar models undeploy {name}"
             );
