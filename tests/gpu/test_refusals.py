@@ -28,15 +28,15 @@ def run(family, cards, **variables):
 
 
 class Refusals(unittest.TestCase):
-    def refuse_each(self, family, stage, kernels="", cards=1, most=None):
+    def refuse_each(self, family, stage, kernels="", cards=1, most=None, **variables):
         """Refuses the launches of the kernels whose names begin so, one in each run. Returns their names."""
-        sound, stages = run(family, cards)
+        sound, stages = run(family, cards, **variables)
         self.assertEqual(sound.returncode, 0, sound.stderr)
         chosen = [(number, name) for number, name in stages[stage].items() if name.startswith(kernels)][:most]
         self.assertTrue(chosen, stages[stage])
         for number, name in chosen:
             with self.subTest(family=family, stage=stage, launch=number, kernel=name):
-                done, _ = run(family, cards, FAKE_MISS=str(number))
+                done, _ = run(family, cards, FAKE_MISS=str(number), **variables)
                 self.assertEqual((done.returncode, done.stdout), (1, sound.stdout.split(stage)[0]), done.stderr)
                 self.assertRegex(done.stderr, "INVALID_VALUE|invalid argument|status 1")
         print(f"\n{family}, {stage}: {len(chosen)} launches refused")
@@ -48,6 +48,18 @@ class Refusals(unittest.TestCase):
 
     def test_each_launch_of_such_a_step_in_a_graph(self):
         self.assertRegex(self.refuse_each("llama", "replayed"), "move_blocks.* graph")
+
+    def test_a_fall_back_does_not_excuse_an_earlier_refusal_in_its_step(self):
+        self.refuse_each("llama", "recorded", "move_blocks", FAKE_CORRUPT="graphs")
+
+    def test_a_graph_that_is_refused_during_its_check_only_causes_a_fall_back(self):
+        sound, stages = run("llama", 1)
+        first_replay = min(number for number, name in stages["recorded"].items() if name == "graph")
+        # The launch before it is the last that the graph records.
+        for number in (first_replay - 1, first_replay):
+            done, _ = run("llama", 1, FAKE_MISS=str(number))
+            self.assertEqual((done.returncode, done.stdout), (0, sound.stdout), done.stderr)
+            self.assertIn("plain launches replace graphs", done.stderr)
 
     def test_writes_to_windows_and_recurrent_states(self):
         for family in ("deepseek-v4.1", "qwen3.5"):

@@ -292,8 +292,6 @@ pub fn save_kernels() {
 
 /// Computes a step, and returns the error of a kernel that is refused or fails its check on the way.
 pub fn checked<T>(step: impl FnOnce() -> T) -> Result<T, Error> {
-    // A fall-back in this step must not excuse what came before it.
-    refusals::check()?;
     let result = catch_unwind(AssertUnwindSafe(step));
     let result = result.map_err(|panic| {
         *panic

@@ -216,11 +216,15 @@ impl Cache {
         }
         let card = &self.card;
         ledger::moved(0, 2 * moves.len() * self.block);
+        // If there is no memory for the list, this copy counts as refused. After `Card::words`, CubeCL would skip
+        // the kernel in silence.
+        let list = card.empty(moves.len());
+        card.client.write(&list.handle, Bytes::from_elems(moves));
         move_blocks::launch(
             &card.client,
             grid(self.block.div_ceil(card.cube().x as usize), 1, 1),
             card.cube(),
-            card.words(moves).arg(),
+            list.arg(),
             self.buffer.arg(),
             self.block,
         );

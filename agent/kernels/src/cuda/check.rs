@@ -13,7 +13,7 @@ use burn::tensor::DType;
 
 use super::attention::Shape;
 use super::product_check::Kind;
-use super::{Card, Error};
+use super::{Card, Error, refusals};
 use crate::startup::{self, Event};
 use crate::{dry_run, ledger};
 
@@ -87,7 +87,6 @@ impl Card {
 
     /// Reports that `what` is no longer used.
     pub(super) fn fall_back(&self, what: &str, why: &str) {
-        super::refusals::forget();
         startup::report(Event::FellBack(format!(
             "{}: {what}, because {why}",
             self.name
@@ -114,7 +113,7 @@ impl Card {
             return Ok(());
         }
         let before = ledger::total();
-        dry_run::excuse(attempt(check)?)?;
+        refusals::trial(self, || dry_run::excuse(attempt(check)?))?;
         ledger::count(|total| *total = before);
         checked().insert(kind);
         super::save_kernels();

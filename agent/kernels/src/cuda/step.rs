@@ -15,6 +15,7 @@ use super::cache::Keys;
 use super::card::{Buffer, Card};
 use super::check::attempt;
 use super::inputs::{Inputs, Staged, Table};
+use super::refusals;
 use super::ring::Ring;
 use crate::TOKENS;
 use crate::ledger::{self, Ledger};
@@ -162,7 +163,7 @@ impl Steps {
             }
         } else {
             let before = ledger::total();
-            let recorded = self.record_checked(inputs, compute);
+            let recorded = refusals::trial(&self.card, || self.record_checked(inputs, compute));
             // The ledger is about steps, not about their preparation.
             ledger::count(|total| *total = before);
             match recorded {
