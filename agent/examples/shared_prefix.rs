@@ -19,14 +19,15 @@ use izar_engine::executor::Executor;
 use izar_engine::sampler::Grammars;
 use izar_engine::{Lm, split};
 use izar_kernels::cpu::pool::Threads;
-use izar_kernels::cuda;
+use izar_kernels::{TOKENS, cuda};
 use izar_models::{Loaded, WarmUp};
 
 const SHARED_TOKENS: usize = 19;
 
 /// Each request, and the tokens that it adds to the shared ones. A single one is computed by a graph.
 const REQUESTS: [(&str, usize); 4] = [
-    ("first", 1),
+    // Only a full block is kept for others to copy.
+    ("first", 2 * TOKENS - SHARED_TOKENS),
     ("recorded", 1),
     ("launched", 2),
     ("replayed", 1),
@@ -48,7 +49,7 @@ fn run() -> Result<()> {
         quant: Quant::F16,
         split: cards.parse()?,
         max_batch: 1,
-        max_context: 32,
+        max_context: 48,
         cache_bytes: 8 << 20,
         ..EngineOptions::default()
     });
