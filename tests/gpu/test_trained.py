@@ -7,6 +7,8 @@ from cluster import dev
 from trained import Checkpoint, as_deepseek, published
 
 PROMPT = "Rome is the capital of Italy, and Paris is the capital of"
+# Drafts would need a graph for each of their lengths, and each takes the simulator a minute.
+SMALL = "--max-batch 1 --max-context 16 --draft none"
 # Differences of log-probabilities from f32. Tensor cores and sums round to bf16.
 MEAN_ERROR = 0.05
 LARGEST_ERROR = 0.2
@@ -19,7 +21,7 @@ class TrainedDeepSeek(unittest.TestCase):
             cluster.izar("models", "import", folder, "--name", "v3")
             answers = []
             for name, options in (("cpu", "--device cpu --quant f32"), ("cards", "--device cuda:0 --split 2")):
-                cluster.izar(*f"models deploy v3 --name {name} --max-batch 1 --max-context 16 {options}".split())
+                cluster.izar(*f"models deploy v3 --name {name} {SMALL} {options}".split())
                 worker = cluster.worker(name, "ready", "backoff")
                 self.assertEqual((worker["detail"], worker["restarts"]), ("", 0))
                 fields = {"temperature": 0, "max_tokens": 2, "echo": True, "logprobs": 0}
