@@ -15,7 +15,10 @@ const BLOCKS: usize = CONTEXT / TOKENS;
 
 /// Steps use the caches of this many layers in turn, so that they do not fit into the processor's.
 const LAYERS: usize = 16;
-const ROUNDS: usize = 5;
+const ROUNDS: usize = 7;
+
+/// How long each measurement lasts. Linux may take milliseconds to move a thread that has slept to a free core.
+const DURATION: Duration = Duration::from_millis(300);
 
 fn main() {
     println!("{}; the medians of {ROUNDS} rounds\n", Isa::best().name());
@@ -85,7 +88,10 @@ fn cache(block: usize) -> Vec<f16> {
 fn compare(name: &str, rows: usize, mut attend: impl FnMut(&[Span])) {
     let mut step = || {
         let begun = Instant::now();
-        for layer in 0..LAYERS {
+        let mut count = 0;
+        while begun.elapsed() < DURATION {
+            let layer = count % LAYERS;
+            count += 1;
             let blocks = (layer * BLOCKS..(layer + 1) * BLOCKS).map(|block| block as u32);
             attend(&[Span {
                 rows: 0..rows,
@@ -93,7 +99,7 @@ fn compare(name: &str, rows: usize, mut attend: impl FnMut(&[Span])) {
                 blocks: blocks.collect(),
             }]);
         }
-        begun.elapsed() / LAYERS as u32
+        begun.elapsed() / count as u32
     };
     let (one, all) = (0..ROUNDS)
         .map(|_| (division::record(1, &mut step).0, step()))
