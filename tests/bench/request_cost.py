@@ -2,9 +2,9 @@
 
     python3 tests/bench/request_cost.py OLD NEW [--rounds 15] [--requests 1000]
 
-OLD and NEW are folders of programs, as for `builds.py`. Both get the same requests in each round, so whatever slows the
-machine slows both: this resolves a few percent where runs in turns do not. The table has NEW's requests per CPU second as
-a share of OLD's, without and with the word list of `builds.py`.
+OLD and NEW are folders of programs, as for `builds.py`. Both get the same requests in each round, so whatever slows
+the machine slows both. The table has NEW's requests per CPU second as a share of OLD's, without and with the word
+list of `builds.py`.
 """
 
 import argparse
