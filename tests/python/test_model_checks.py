@@ -81,9 +81,10 @@ class Scripted(Checks):
             "script --lengths 9000": "context of 512",
             "script --only perplexity": "script failed: perplexity",
             "echo --only perplexity": "echo is not judged",
-            "echo --only chat --against echo": "the reference has not passed",
         }.items():
             self.assert_refused(f"check {words}", cause)
+        warned = self.models("check echo --only chat --against echo").stderr
+        self.assertIn("warning: the reference has not passed", warned)
 
     def test_a_route_and_an_embedding_model_are_refused(self):
         self.izar("routes set both script=1 echo=1")

@@ -459,7 +459,9 @@ fn unsafe_code_is_limited_to_kernels_and_fake_libraries() {
         "tests/simulation/src/kernel/calls",
     ];
     check("unsafe code outside its homes", |source, line| {
+        // A browser's security policy has words such as `wasm-unsafe-eval`.
         let used = line
+            .replace("unsafe-", "")
             .split(|c: char| !c.is_alphanumeric() && c != '_')
             .any(|word| word == "unsafe");
         used && !allowed.iter().any(|home| source.path.starts_with(home))
