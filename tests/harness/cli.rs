@@ -43,6 +43,7 @@ pub fn run_in(program: &str, arguments: &[&str], environment: &[(String, String)
 /// Runs a daemon that must refuse to start, and returns its output. Panics if it keeps running.
 pub fn refused_start(program: &str, arguments: &[&str]) -> String {
     const LIMIT: Duration = Duration::from_secs(20);
+    let limit = LIMIT * waiting::slowdown();
     let mut child = Command::new(crate::binaries::path(program))
         .args(arguments)
         .stdin(std::process::Stdio::null())
@@ -52,7 +53,7 @@ pub fn refused_start(program: &str, arguments: &[&str]) -> String {
         .unwrap_or_else(|error| panic!("run {program}: {error}"));
     let begin = Instant::now();
     while child.try_wait().expect("a child can be asked").is_none() {
-        if begin.elapsed() > LIMIT {
+        if begin.elapsed() > limit {
             let _ = child.kill();
             let output = child.wait_with_output().expect("a killed child ends");
             panic!(
