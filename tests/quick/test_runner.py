@@ -53,7 +53,7 @@ class Runner(unittest.TestCase):
     def test_the_quick_tests_install_nothing_and_say_what_they_leave_out(self):
         self.assertRegex(self.run_tests("--strict"), r"(?s)Left out: .*tests/run all.*\n1 passed, 0 failed\n$")
         self.assertIn("cargo build --locked\n", self.calls)
-        self.assertNotRegex(self.calls, "apt-get|pip|npm|https|cargo test")
+        self.assertNotRegex(self.calls, r"\b(apt-get|pip3?|npm|https|cargo test)\b")
 
     def test_given_programs_need_no_rust(self):
         self.run_tests("", IZAR=self.root / "bin/izar")
