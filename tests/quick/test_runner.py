@@ -89,11 +89,11 @@ class Runner(unittest.TestCase):
     def test_arguments_build_and_install_only_what_they_name(self):
         self.assertRegex(self.run_tests("rust --test stories backup::"), "run: sudo apt-get install .*nginx")
         self.assertRegex(self.calls, "cargo build --locked\ncargo test .* --workspace --test stories backup::\n")
-        self.assertNotRegex(self.calls, "apt-get|pip install|npm|https")
+        self.assertNotRegex(self.calls, r"\b(apt-get|pip install|npm|https)\b")
         self.run_tests("rust -p izar-state")
         self.assertNotRegex(self.calls, "cargo build|cargo test.*--workspace")
         self.run_tests("python tests/python/test_a.py")
-        self.assertNotRegex(self.calls, "apt-get|npm|https|--workspace")
+        self.assertNotRegex(self.calls, r"apt-get|\bnpm|https|--workspace")
 
     def test_servers_are_announced_and_neither_started_nor_enabled(self):
         (self.root / BOOT / "ssh.service").symlink_to("ssh")
@@ -135,4 +135,4 @@ class Runner(unittest.TestCase):
             for words in ("", "all"):
                 with self.subTest(words, **variables):
                     self.assertRegex(self.run_tests(words, 1, **variables), f"^{message}.*\n$")
-                    self.assertNotRegex(self.calls, "cargo build|apt-get|pip")
+                    self.assertNotRegex(self.calls, r"cargo build|apt-get|\bpip")
