@@ -92,6 +92,9 @@ pub struct Status {
     /// Clients are being moved to other controllers.
     #[serde(default)]
     pub draining: bool,
+    /// This controller has caught up with a leader since its start.
+    #[serde(default)]
+    pub rejoined: bool,
     /// Members that this node cannot reach.
     #[serde(default)]
     pub away: Vec<Away>,

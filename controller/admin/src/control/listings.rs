@@ -123,6 +123,7 @@ impl Control {
             deployments: config.deployments.values().map(summary).collect(),
             running: parts.turns.running().len(),
             draining: *parts.health.draining().borrow(),
+            rejoined: parts.raft.has_caught_up() && !parts.raft.old_copy().is_recovering(),
             away: parts.raft.away().into_iter().map(away).collect(),
             latest_ms: parts
                 .dates
