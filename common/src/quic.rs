@@ -1,7 +1,8 @@
 //! Connections between nodes: QUIC with mutual TLS, explicit limits, and a handshake that both
 //! sides confirm.
 //!
-//! One UDP socket both dials and accepts. A connection is handed to the caller only after `Hello`
+//! One UDP socket both dials and accepts; `ports` opens others for peers that it cannot reach.
+//! A connection is handed to the caller only after `Hello`
 //! and `Welcome`, so the dialling side knows that the other has accepted it. Every stream begins
 //! with an `Open` frame, and the role in the peer's certificate decides which streams it may open.
 //! A peer that breaks a rule is disconnected, counted and logged once. Slow peers delay nobody
@@ -16,6 +17,7 @@ use crate::wire::handshake::Open;
 pub mod bulk;
 mod connection;
 mod endpoint;
+mod ports;
 mod refusal;
 mod registry;
 mod round_trips;

@@ -6,12 +6,14 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// If a relay records more than this, the story should send less.
 const RECORD_LIMIT: usize = 256 << 20;
 /// How often a relay checks whether to stop.
 const LOOK: Duration = Duration::from_millis(50);
+/// A client that is silent for this long is forgotten, because nodes keep trying fresh ports.
+const FLOW_TIMEOUT: Duration = Duration::from_secs(15);
 /// Larger than any UDP datagram.
 const DATAGRAM: usize = 65_536;
 
@@ -194,7 +196,7 @@ fn pass_udp(socket: &UdpSocket, target: SocketAddr, record: &Arc<Record>) {
     socket
         .set_read_timeout(Some(LOOK))
         .expect("a time above zero is allowed");
-    let mut clients: HashMap<SocketAddr, UdpSocket> = HashMap::new();
+    let mut clients: HashMap<SocketAddr, (Arc<UdpSocket>, Instant)> = HashMap::new();
     let mut buffer = vec![0; DATAGRAM];
     while !record.stopped() {
         let Ok((n, client)) = socket.recv_from(&mut buffer) else {
@@ -204,29 +206,33 @@ fn pass_udp(socket: &UdpSocket, target: SocketAddr, record: &Arc<Record>) {
             continue;
         }
         record.keep(&buffer[..n]);
-        let upstream = clients.entry(client).or_insert_with(|| {
+        let now = Instant::now();
+        clients.retain(|_, (_, last_used)| now - *last_used < FLOW_TIMEOUT);
+        let (upstream, last_used) = clients.entry(client).or_insert_with(|| {
             let upstream =
                 UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback has a free port");
             upstream
                 .connect(target)
                 .expect("a local address can be connected to");
-            let answers = upstream.try_clone().expect("a socket has two ends");
+            let upstream = Arc::new(upstream);
+            let answers = upstream.clone();
             let back = socket.try_clone().expect("a socket has two ends");
             let record = record.clone();
             std::thread::spawn(move || pass_answers(&answers, &back, client, &record));
-            upstream
+            (upstream, now)
         });
+        *last_used = now;
         // If the target does not accept a datagram, it is lost, as on any network.
         let _ = upstream.send(&buffer[..n]);
     }
 }
 
-fn pass_answers(upstream: &UdpSocket, back: &UdpSocket, client: SocketAddr, record: &Record) {
+fn pass_answers(upstream: &Arc<UdpSocket>, back: &UdpSocket, client: SocketAddr, record: &Record) {
     upstream
         .set_read_timeout(Some(LOOK))
         .expect("a time above zero is allowed");
     let mut buffer = vec![0; DATAGRAM];
-    while !record.stopped() {
+    while !record.stopped() && Arc::strong_count(upstream) > 1 {
         let Ok(n) = upstream.recv(&mut buffer) else {
             continue;
         };

@@ -2,16 +2,17 @@
 
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use quinn::ConnectionError;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::AbortHandle;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::connection::Connection;
+use super::ports::Ports;
 use super::refusal::{Kind, Refusals};
 use super::registry::Registry;
 use super::{ConnectError, Profile, Receiver, Sender, bulk, code, settings};
@@ -49,7 +50,7 @@ const SERVER_NAME: &str = "izar.invalid";
 pub struct Endpoint(Arc<Inner>);
 
 struct Inner {
-    quinn: quinn::Endpoint,
+    ports: std::sync::Mutex<Ports>,
     tls: NodeTls,
     local: SocketAddr,
     refusals: Arc<Refusals>,
@@ -107,7 +108,7 @@ impl Endpoint {
         .abort_handle();
         let accepted = Mutex::new(accepted);
         Ok(Self(Arc::new(Inner {
-            quinn,
+            ports: Ports::new(quinn, settings::endpoint(tls)).into(),
             tls: tls.clone(),
             local,
             refusals,
@@ -142,17 +143,25 @@ impl Endpoint {
         let unreachable = |reason: String| ConnectError::Unreachable { addr, reason };
         let config = settings::client(&self.0.tls, Some(role), node, profile)
             .map_err(|error| unreachable(format!("{error:#}")))?;
+        let port = self.ports().choose(addr, Instant::now());
         let connecting = bulk::drive_if(profile == Profile::Bulk, || {
-            self.0.quinn.connect_with(config, addr, SERVER_NAME)
+            port.connect_with(config, addr, SERVER_NAME)
         })
         .map_err(|error| unreachable(error.to_string()))?;
         let dialled = timeout(HANDSHAKE, self.greet(addr, connecting))
             .await
             .unwrap_or_else(|_| Err(unreachable("no answer in time".into())));
-        if let Err(ConnectError::WrongPeer { .. }) = dialled {
-            self.0.refusals.add();
+        match &dialled {
+            Ok(_) | Err(ConnectError::Refused { .. }) => self.ports().answered(addr, port),
+            // No answer of the peer: an old flow may lead to a node that has its former address.
+            Err(ConnectError::WrongPeer { .. }) => self.0.refusals.add(),
+            Err(ConnectError::Unreachable { .. }) => {}
         }
         dialled
+    }
+
+    fn ports(&self) -> MutexGuard<'_, Ports> {
+        self.0.ports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn greet(
@@ -233,8 +242,14 @@ impl Endpoint {
     /// Closes every connection, and waits briefly so that the peers learn of it. `accept` then
     /// returns `None`.
     pub async fn close(&self) {
-        self.0.quinn.close(code::DONE.into(), b"shutting down");
-        let _ = timeout(DRAIN, self.0.quinn.wait_idle()).await;
+        let ports = self.ports().stop();
+        for port in &ports {
+            port.close(code::DONE.into(), b"shutting down");
+        }
+        let deadline = Instant::now() + DRAIN;
+        for port in &ports {
+            let _ = timeout_at(deadline, port.wait_idle()).await;
+        }
     }
 }
 

@@ -539,6 +539,39 @@ async fn an_unreachable_address_is_reported_in_time() {
     );
 }
 
+/// Relays datagrams between `target` and the latest sender, but drops those from `blocked`.
+async fn relay(socket: tokio::net::UdpSocket, target: SocketAddr, blocked: SocketAddr) {
+    let mut client = blocked;
+    let mut buffer = vec![0; 1 << 16];
+    loop {
+        let (length, from) = socket.recv_from(&mut buffer).await.unwrap();
+        if from == target {
+            socket.send_to(&buffer[..length], client).await.unwrap();
+        } else if from != blocked {
+            client = from;
+            socket.send_to(&buffer[..length], target).await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_fresh_port_gets_around_a_dead_flow_and_closes_with_its_endpoint() {
+    let pki = Pki::new("dev");
+    let (answering, dialling) = (bind(&pki.node(C1)), bind(&pki.node(C2)));
+    let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let service = socket.local_addr().unwrap();
+    tokio::spawn(relay(socket, answering.local_addr(), dialling.local_addr()));
+
+    let dial = || dialling.connect(service, Role::Controller, None, Profile::Requests);
+    assert!(dial().await.is_err());
+    let _dialled = dial().await.unwrap();
+    let answered = soon(answering.accept()).await.unwrap();
+
+    dialling.close().await;
+    soon(answered.closed()).await;
+    assert_eq!(answered.close_reason().unwrap(), "shutting down");
+}
+
 /// A crash frees the port without notice. Here a runtime dies with everything that runs in it.
 #[test]
 fn peers_notice_a_restarted_node_at_once() {

@@ -15,6 +15,9 @@ const FAR: Duration = Duration::from_millis(5);
 /// Datagrams that wait at a socket. Later ones are dropped.
 const QUEUE: usize = 4096;
 
+/// What a socket gets that asks for any port, as in Linux.
+const EPHEMERAL_PORTS: std::ops::Range<u16> = 32_768..61_000;
+
 pub const LOST: &str = "a datagram is lost";
 pub const LATE: &str = "a datagram is late";
 pub const REPEATED: &str = "a datagram is repeated";
@@ -49,9 +52,18 @@ pub struct Datagram {
 }
 
 impl Kernel {
-    pub(super) fn bind(&mut self, address: SocketAddrV4, object: usize) -> Result<(), Errno> {
+    /// Returns the bound address, whose port is never 0.
+    pub(super) fn bind(
+        &mut self,
+        mut address: SocketAddrV4,
+        object: usize,
+    ) -> Result<SocketAddrV4, Errno> {
         if *address.ip() != self.here().address {
             return Err(libc::EADDRNOTAVAIL);
+        }
+        if address.port() == 0 {
+            // If it is taken, the call fails as if none were left.
+            address.set_port(self.random.random_range(EPHEMERAL_PORTS));
         }
         if self.network.sockets.contains_key(&address) {
             return Err(libc::EADDRINUSE);
@@ -60,7 +72,7 @@ impl Kernel {
         self.network
             .sockets
             .insert(address, Socket { object, arrived });
-        Ok(())
+        Ok(address)
     }
 
     pub(super) fn send(&mut self, datagram: Datagram) {

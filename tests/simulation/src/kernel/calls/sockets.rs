@@ -21,8 +21,7 @@ replace! {
         })
     };
     fn bind(socket: c_int, address: *const sockaddr_in, length: socklen_t) -> c_int => status(with(|kernel| {
-        let address = from_c(&*address);
-        kernel.bind(address, kernel.index_of(socket)?)?;
+        let address = kernel.bind(from_c(&*address), kernel.index_of(socket)?)?;
         *kernel.object(socket)? = Object::Socket(Some(address));
         Ok(())
     }));
