@@ -113,6 +113,8 @@ pub struct Batcher {
     opened: Vec<(SequenceId, Drawer)>,
     openings: Vec<Opening>,
     closed: Vec<SequenceId>,
+    /// Whether the executor needs a step even if there is nothing to compute.
+    needs_step: bool,
     next_id: u64,
 }
 
@@ -141,6 +143,7 @@ impl Batcher {
             opened: Vec::new(),
             openings: Vec::new(),
             closed: Vec::new(),
+            needs_step: false,
             next_id: 0,
         }
     }
@@ -205,6 +208,10 @@ impl Batcher {
         }
         ended
     }
+    /// Makes the next [`Batcher::plan`] return a step, if only an empty one.
+    pub fn request_step(&mut self) {
+        self.needs_step = true;
+    }
     /// Removes a job. There is no event, because nobody waits for the job any more.
     pub fn cancel(&mut self, number: u64) {
         if let Some(at) = self.waiting.iter().position(|(s, _)| s.job == number) {
@@ -254,7 +261,8 @@ impl Batcher {
             self.add_changes(&mut step.batch);
         }
         let has_work = !step.batch.chunks.is_empty() || step.encode.is_some();
-        (has_work || !step.closed.is_empty()).then_some(step)
+        let needs_step = std::mem::take(&mut self.needs_step);
+        (has_work || needs_step || !step.closed.is_empty()).then_some(step)
     }
     /// Fills an empty step with the next token of each answer, and with chunks of prompts.
     fn plan_chunks(&mut self, step: &mut Step, catch_up: bool) {

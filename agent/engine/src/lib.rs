@@ -186,6 +186,12 @@ impl Lm {
         };
         self.answers.extend(answer.map(|event| (number, event)));
     }
+
+    /// Lets the other processes of a split model free the adapters that were dropped, even if it is idle.
+    fn release_adapters(&mut self) {
+        self.batcher.iter_mut().for_each(Batcher::request_step);
+    }
+
     /// Submits the next step, unless it was planned ahead, and if possible the one after it.
     fn plan(&mut self, now: Instant) {
         let (Some(batcher), State::Ready) = (&mut self.batcher, &self.state) else {

@@ -4,6 +4,7 @@
 //! The agent sees one worker. If any process dies, all of them exit, and the agent and the controllers treat
 //! that like the death of any worker.
 
+mod adapters;
 mod cards;
 
 use std::fs::File;
@@ -54,13 +55,15 @@ enum Message {
     Load { rank: usize, load: Box<Load> },
     Warning(String),
     Loaded(Result<(), String>),
-    Step(Batch),
+    Adapters(adapters::Change),
+    Step(Batch, adapters::Numbers),
 }
 
 /// The model of rank 0. It cannot abort a step, because the others would wait for it.
 struct Leader {
     part: Box<dyn CausalLm>,
     sockets: Arc<[UnixStream]>,
+    adapters: adapters::Sent,
 }
 
 impl Wire for Message {
@@ -134,6 +137,7 @@ impl Load {
         Ok(Loaded {
             model: Box::new(Leader {
                 part: loaded.model,
+                adapters: adapters::Sent::default(),
                 sockets,
             }),
             ..loaded
@@ -187,19 +191,34 @@ impl Load {
         )
     }
 
-    fn size(&self) -> usize {
+    /// The number of its processes or cards.
+    pub fn size(&self) -> usize {
         self.engine.split.max(1) as usize
+    }
+}
+
+impl Leader {
+    fn send_adapters(&mut self, batch: &Batch) -> adapters::Numbers {
+        let tell = |rank: usize, change| {
+            // The next all-reduce reports a process that is gone.
+            let _ = send(&self.sockets[rank - 1], &Message::Adapters(change));
+        };
+        self.adapters.prepare(batch, self.sockets.len() + 1, tell)
     }
 }
 
 impl CausalLm for Leader {
     fn forward(&mut self, batch: &Batch) -> Logits {
-        let step = Message::Step(batch.clone());
+        let step = Message::Step(batch.clone(), self.send_adapters(batch));
         for socket in &*self.sockets {
             // The first all-reduce reports a process that is gone.
             let _ = send(socket, &step);
         }
         self.part.forward(batch)
+    }
+
+    fn release_adapters(&mut self) {
+        self.send_adapters(&Batch::default());
     }
 
     fn weight_bytes(&self) -> usize {
@@ -243,10 +262,17 @@ pub fn run(socket: UnixStream) -> anyhow::Result<()> {
         ),
     )?;
     let mut model = loaded?.model;
-    while let Ok(Message::Step(batch)) = receive(&socket) {
-        model.forward(&batch);
+    let mut adapters = adapters::Received::default();
+    loop {
+        match receive(&socket) {
+            Ok(Message::Adapters(change)) => adapters.apply(rank, change),
+            Ok(Message::Step(mut batch, numbers)) => {
+                adapters.attach(&mut batch, numbers);
+                model.forward(&batch);
+            }
+            _ => return Ok(()),
+        }
     }
-    Ok(())
 }
 
 /// Waits until a child has loaded its part, and passes its warnings on.

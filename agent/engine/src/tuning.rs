@@ -4,6 +4,7 @@
 //! time that requests leave, and delays one by at most a single product. Its priority makes it give way
 //! to other processes too.
 
+mod adapters;
 mod shelf;
 mod trainer;
 
@@ -15,7 +16,7 @@ use izar_common::chat::{Job, JobEvent, Task};
 use izar_common::health::Load;
 use izar_common::id::ItemId;
 use izar_common::prefix::Sketch;
-use izar_common::tune::{BYTE_LIMIT, Order, RANK_LIMIT, Reply, Step};
+use izar_common::tune::{BYTE_LIMIT, Content, Order, RANK_LIMIT, Reply, Step};
 use izar_models::adapter::Base;
 use izar_models::training::Run;
 
@@ -24,12 +25,16 @@ use crate::split;
 use shelf::Shelf;
 use trainer::Trainer;
 
+/// An environment variable for tests: a smaller budget for adapters, in bytes.
+const SMALLER_BUDGET: &str = "IZAR_ADAPTER_BYTES";
+
 /// An engine for a language model and its adapters.
 pub struct Tunable {
     lm: Lm,
     model: split::Load,
     /// Read at the first use.
     base: Option<Base>,
+    adapters: adapters::Cache,
     shelf: Shelf,
     trainer: Trainer,
     /// Steps with their job numbers. The agent limits how many jobs a worker has.
@@ -46,6 +51,7 @@ impl Tunable {
     pub fn new(lm: Lm, model: split::Load, wake: Arc<dyn Fn() + Send + Sync>) -> Self {
         Self {
             lm,
+            adapters: adapters::Cache::new(adapter_budget(&model), model.size()),
             trainer: Trainer::new(model.clone(), wake),
             model,
             base: None,
@@ -59,9 +65,6 @@ impl Tunable {
 
     /// Returns the reply, or `None` if it comes later.
     fn obey(&mut self, now: Instant, number: u64, order: Order) -> Result<Option<Reply>, String> {
-        if self.model.engine.split > 1 {
-            return Err("adapters need a deployment that is not split".to_owned());
-        }
         let base = match &mut self.base {
             Some(base) => base,
             None => {
@@ -78,12 +81,19 @@ impl Tunable {
                 bytes,
             } => {
                 let part = shelf::Part {
-                    content,
                     offset: offset as usize,
                     total: total as usize,
                     bytes,
                 };
-                self.shelf.put(now, base, name, part).map(Some)
+                if content == Content::Checkpoint {
+                    return self.shelf.put(now, base, name, part).map(Some);
+                }
+                if offset == 0
+                    && let Some(free) = trainer::free_memory()
+                {
+                    self.adapters.set_free_memory(free as usize);
+                }
+                self.adapters.put(now, base, number, name, part)
             }
             Order::Get { run, offset } => Ok(Some(self.shelf.get(now, run, offset as usize))),
             Order::Train(step) => {
@@ -91,6 +101,20 @@ impl Tunable {
                 self.waiting.push_back((number, step));
                 Ok(None)
             }
+        }
+    }
+
+    fn poll_adapters(&mut self, now: Instant) {
+        let Some(base) = &self.base else { return };
+        let have_expired = self.adapters.expire(now);
+        let replies = self.adapters.poll(now, base);
+        if self.model.size() > 1 && (have_expired || !replies.is_empty()) {
+            self.lm.release_adapters();
+        }
+        self.answers.extend(replies);
+        // The agent must not take the wait for another adapter's transfer for a hang.
+        if self.adapters.has_waiting() && self.lm.load().jobs() == 0 {
+            self.watch.steps += 1;
         }
     }
 
@@ -108,6 +132,12 @@ impl Tunable {
             }
         }
     }
+}
+
+fn adapter_budget(model: &split::Load) -> usize {
+    let budget = izar_sizing::adapter_budget(&model.engine) as usize;
+    let smaller = std::env::var(SMALLER_BUDGET).ok();
+    budget.min(smaller.and_then(|text| text.parse().ok()).unwrap_or(budget))
 }
 
 /// Controllers have checked the examples, but wrong ones must never reach the kernels.
@@ -136,7 +166,7 @@ impl Engine for Tunable {
                 Ok(reply) => reply.map(JobEvent::Tuned),
                 Err(reason) => Some(JobEvent::Refused { reason }),
             },
-            _ => match job.task.adapter().map(|name| self.shelf.adapter(now, name)) {
+            _ => match job.task.adapter().map(|name| self.adapters.get(now, name)) {
                 Some(None) => Some(JobEvent::Tuned(Reply::Missing)),
                 adapter => return self.lm.submit_with(number, job, adapter.flatten()),
             },
@@ -152,10 +182,12 @@ impl Engine for Tunable {
         {
             self.trainer.abort();
         }
+        self.adapters.cancel(number);
         self.lm.cancel(number);
     }
 
     fn poll(&mut self, now: Instant) -> Events {
+        self.poll_adapters(now);
         let mut events = self.lm.poll(now);
         self.trainer.pause(self.lm.load().jobs() > 0);
         if let Some((number, name)) = self.training {
@@ -186,7 +218,7 @@ impl Engine for Tunable {
 
     fn due(&self) -> Option<Instant> {
         let watch = self.training.map(|_| self.watch.due);
-        [self.lm.due(), watch, self.shelf.due()]
+        [self.lm.due(), watch, self.shelf.due(), self.adapters.due()]
             .into_iter()
             .flatten()
             .min()

@@ -23,9 +23,9 @@ pub struct LowRank {
     pub(crate) a: Vec<f16>,
     /// `[rank, outputs]`.
     pub(crate) b: Vec<f16>,
-    /// Both, copied at their first use. A worker with adapters has only one card.
+    /// Both, while they are on the card that computes with them.
     #[cfg(feature = "gpu")]
-    pub(crate) on_card: std::sync::OnceLock<crate::cuda::Buffer>,
+    pub(crate) on_card: std::sync::Mutex<std::sync::Weak<crate::cuda::Buffer>>,
 }
 
 /// Neighbouring rows, and the matrices of their adapter.
@@ -41,6 +41,34 @@ impl LowRank {
             outputs,
             a: halves(a),
             b: halves(&View::new(b, rank).transposed().to_vec()),
+            #[cfg(feature = "gpu")]
+            on_card: Default::default(),
+        }
+    }
+
+    /// For another process of the same program: its sizes, then A and B.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let sizes = [self.rank, self.outputs.start, self.outputs.end];
+        let mut bytes = sizes.map(usize::to_ne_bytes).concat();
+        for matrix in [&self.a, &self.b] {
+            bytes.extend(matrix.iter().flat_map(|x| x.to_ne_bytes()));
+        }
+        bytes
+    }
+
+    /// Panics unless the bytes are from [`LowRank::to_bytes`].
+    pub fn from_bytes(bytes: &[u8]) -> Self {
+        let (sizes, weights) = bytes.split_at(3 * size_of::<usize>());
+        let [rank, start, end] =
+            [0_usize, 1, 2].map(|at| usize::from_ne_bytes(sizes.as_chunks().0[at]));
+        let weights = weights.as_chunks::<2>().0;
+        let (a, b) = weights.split_at(weights.len() - rank * (end - start));
+        let halves = |pairs: &[[u8; 2]]| pairs.iter().copied().map(f16::from_ne_bytes).collect();
+        Self {
+            rank,
+            outputs: start..end,
+            a: halves(a),
+            b: halves(b),
             #[cfg(feature = "gpu")]
             on_card: Default::default(),
         }

@@ -3,18 +3,21 @@
 //! An adapter adds to the rows of its own sequences, after the shared product. So a sequence's result is
 //! the same to the last bit in any batch, and sequences without an adapter are not affected at all.
 
-use std::sync::Arc;
+mod loading;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use burn::tensor::Tensor;
-use half::f16;
 use izar_common::blob;
 use izar_common::id::Hash;
 use izar_formats::adapter::Adapter;
-use izar_formats::model::config::{Attention, Config};
+use izar_formats::model::config::Config;
 use izar_formats::model::weights::Source;
 use izar_kernels::{Input, Linear, LowRank, Mlp, Ops};
 
 use super::{Batch, Error};
+pub use loading::Loading;
 
 /// A product in a layer of the decoder.
 #[derive(Debug, Clone, Copy)]
@@ -35,11 +38,21 @@ pub struct Base {
 
 /// An adapter, ready to be served. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Lora(Arc<Vec<[Vec<LowRank>; 4]>>);
+pub struct Lora(Arc<Mutex<Shares>>);
+
+/// Identifies a [`Lora`] without keeping it in memory.
+pub struct WeakLora(Weak<Mutex<Shares>>);
+
+/// By the ranks of a split model's members.
+type Shares = BTreeMap<usize, Arc<Share>>;
+
+/// What one member computes of an adapter: the matrices of each product, in the order of a step.
+#[derive(Debug, Default)]
+pub struct Share(Vec<Vec<LowRank>>);
 
 /// The adapter of each row in a step. Empty if no row has one.
 #[derive(Debug, Default)]
-pub struct Rows(Vec<Option<Lora>>);
+pub struct Rows(Vec<Option<Arc<Share>>>);
 
 /// The adapters of a step at one layer.
 #[derive(Clone, Copy)]
@@ -71,15 +84,17 @@ impl Site {
         };
         (inputs, parts.iter().map(named).collect())
     }
+
+    /// Its index among the products of all layers.
+    fn product(self, layer: usize) -> usize {
+        layer * Self::ALL.len() + self as usize
+    }
 }
 
 impl Base {
     pub fn of(source: &Source) -> Result<Self, Error> {
         let config = source.config()?;
-        let first = &config.layers[0];
-        let is_dense =
-            matches!(first.attention, Attention::Grouped { .. }) && first.experts().is_none();
-        if !is_dense || config.layers.iter().any(|layer| layer != first) {
+        if !config.takes_adapters() {
             return Err(Error::Options(format!(
                 "adapters work with dense Llama and Qwen models, such as DeepSeek-R1's distillations, but not with {}",
                 config.family.name()
@@ -96,22 +111,28 @@ impl Base {
 
     /// Checks that an adapter was made for this model.
     pub fn check(&self, adapter: &Adapter) -> Result<(), String> {
+        let pairs = adapter.pairs.iter();
+        let shapes = pairs.map(|(name, pair)| (&name[..], [pair.outputs(), pair.inputs()]));
+        self.check_shapes(adapter.base, shapes.collect())
+    }
+
+    /// `shapes` has the outputs and inputs of each adapted layer.
+    fn check_shapes(
+        &self,
+        trained_for: Option<Hash>,
+        mut shapes: BTreeMap<&str, [usize; 2]>,
+    ) -> Result<(), String> {
         let other = |reason: &str| {
             Err(format!(
                 "the adapter was trained for another base model: {reason}"
             ))
         };
-        if adapter.base.is_some_and(|base| base != self.fingerprint) {
+        if trained_for.is_some_and(|base| base != self.fingerprint) {
             return other("the weights differ");
         }
-        let mut unknown: std::collections::BTreeSet<_> = adapter.pairs.keys().collect();
         for (inputs, parts) in self.sites() {
             for (name, outputs) in parts {
-                unknown.remove(&name);
-                let found = adapter
-                    .pairs
-                    .get(&name)
-                    .map(|pair| [pair.outputs(), pair.inputs()]);
+                let found = shapes.remove(&name[..]);
                 if let Some(found) = found.filter(|found| *found != [outputs, inputs]) {
                     return other(&format!(
                         "`{name}` has the shape {found:?} there, and {:?} here",
@@ -120,7 +141,7 @@ impl Base {
                 }
             }
         }
-        match unknown.first() {
+        match shapes.keys().next() {
             Some(name) => other(&format!(
                 "this one has no layer `{name:.200}` that can be adapted"
             )),
@@ -136,25 +157,60 @@ impl Base {
 }
 
 impl Lora {
+    /// For a model that is not split. See [`Loading`] for others.
     pub fn new(base: &Base, adapter: &Adapter) -> Result<Self, String> {
-        base.check(adapter)?;
-        if adapter.numbers().any(|x| x.abs() > f16::MAX.to_f32()) {
-            return Err(
-                "the adapter has weights beyond 65504, so its training has diverged".to_owned(),
-            );
-        }
-        let parts = |layer, site: Site| {
-            let (mut parts, mut end) = (Vec::new(), 0);
-            for (name, outputs) in site.shape(&base.config, layer).1 {
-                end += outputs;
-                let pair = adapter.pairs.get(&name);
-                parts.extend(pair.map(|pair| LowRank::new(end - outputs..end, &pair.a, &pair.b)));
-            }
-            parts
-        };
-        let layers =
-            (0..base.config.layers.len()).map(|layer| Site::ALL.map(|site| parts(layer, site)));
-        Ok(Self(Arc::new(layers.collect())))
+        let file = adapter.to_bytes();
+        let lora = Loading::new(base, 1, &file, file.len())?.push(&file)?;
+        Ok(lora.expect("the file is whole"))
+    }
+
+    /// An adapter with the shares of these ranks.
+    pub fn of(shares: impl IntoIterator<Item = (usize, Share)>) -> Self {
+        let shares = shares
+            .into_iter()
+            .map(|(rank, share)| (rank, Arc::new(share)));
+        Self(Arc::new(Mutex::new(shares.collect())))
+    }
+
+    /// Removes a share, to move it to the process that computes it.
+    pub fn take_share(&self, rank: usize) -> Arc<Share> {
+        self.shares().remove(&rank).expect("a share moves once")
+    }
+
+    /// Whether anything else holds it, such as a sequence or a step.
+    pub fn has_clones(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
+
+    pub fn downgrade(&self) -> WeakLora {
+        WeakLora(Arc::downgrade(&self.0))
+    }
+
+    fn shares(&self) -> MutexGuard<'_, Shares> {
+        self.0.lock().expect("a panic ends the worker")
+    }
+}
+
+impl WeakLora {
+    pub fn is(&self, lora: &Lora) -> bool {
+        self.0.as_ptr() == Arc::as_ptr(&lora.0)
+    }
+
+    pub fn is_dropped(&self) -> bool {
+        self.0.strong_count() == 0
+    }
+}
+
+impl Share {
+    pub fn add(&mut self, product: usize, matrices: LowRank) {
+        self.0.resize_with(self.0.len().max(product + 1), Vec::new);
+        self.0[product].push(matrices);
+    }
+
+    /// All that was added.
+    pub fn matrices(&self) -> impl Iterator<Item = (usize, &LowRank)> {
+        let products = self.0.iter().enumerate();
+        products.flat_map(|(product, parts)| parts.iter().map(move |part| (product, part)))
     }
 }
 
@@ -167,16 +223,20 @@ impl PartialEq for Lora {
 impl Eq for Lora {}
 
 impl Rows {
-    pub fn of(batch: &Batch) -> Self {
+    /// For the member with this rank.
+    pub fn of(batch: &Batch, rank: usize) -> Self {
         if batch.chunks.iter().all(|chunk| chunk.adapter.is_none()) {
             return Self::default();
         }
-        let chunks = batch.chunks.iter();
-        Self(
-            chunks
-                .flat_map(|chunk| std::iter::repeat_n(chunk.adapter.clone(), chunk.tokens))
-                .collect(),
-        )
+        let mut rows = Vec::new();
+        for chunk in &batch.chunks {
+            let share = chunk
+                .adapter
+                .as_ref()
+                .map(|lora| lora.shares()[&rank].clone());
+            rows.extend(std::iter::repeat_n(share, chunk.tokens));
+        }
+        Self(rows)
     }
 
     /// Keeps only these rows.
@@ -215,10 +275,13 @@ impl Adapted<'_> {
         };
         let mut runs = Vec::new();
         let mut end = 0;
-        for run in self.rows.0.chunk_by(|a, b| a == b) {
+        let address = |row: &Option<Arc<Share>>| row.as_ref().map(Arc::as_ptr);
+        for run in self.rows.0.chunk_by(|a, b| address(a) == address(b)) {
             end += run.len();
-            if let Some(lora) = &run[0] {
-                runs.push((end - run.len()..end, &lora.0[self.layer][site as usize][..]));
+            if let Some(share) = &run[0]
+                && let Some(parts) = share.0.get(site.product(self.layer))
+            {
+                runs.push((end - run.len()..end, &parts[..]));
             }
         }
         ops.add_low_rank(x, shared, &runs)

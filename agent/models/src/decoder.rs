@@ -60,6 +60,8 @@ struct Decoder {
     rotary: Rotary,
     network: Network,
     steps: Steps,
+    /// Its place in a split model.
+    rank: usize,
     /// Only with recurrent layers.
     slots: Option<Slots>,
 }
@@ -111,6 +113,7 @@ impl Decoder {
             slots: (loading.slots > 0).then(|| Slots::new(loading.slots)),
             config: config.clone(),
             steps: loading.steps(),
+            rank: loading.options.group.rank(),
         })
     }
 }
@@ -298,7 +301,8 @@ impl Decoder {
                     .vocabulary
                     .embed(&network.ops, &batch.tokens, Some(plan));
                 let x = images.embed(&network.ops, x);
-                network.compute(x, plan, (wanted, rows), Rows::of(batch), &images, stop)
+                let adapters = Rows::of(batch, self.rank);
+                network.compute(x, plan, (wanted, rows), adapters, &images, stop)
             });
         match logits {
             Some(logits) => Some(Logits::of(&network.ops, logits, wanted.len())),

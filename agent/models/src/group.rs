@@ -81,6 +81,19 @@ impl Group {
         }
     }
 
+    /// The members of a group without their links, to find out what each computes.
+    pub fn members(size: usize) -> impl Iterator<Item = Self> {
+        (0..size).map(move |rank| Self {
+            rank,
+            size,
+            link: None,
+        })
+    }
+
+    pub fn rank(&self) -> usize {
+        self.rank
+    }
+
     pub fn link(&self) -> Option<&dyn AllReduce> {
         self.link.as_deref()
     }

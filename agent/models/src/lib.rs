@@ -93,7 +93,7 @@ pub struct Chunk {
     pub blocks: Vec<u32>,
     pub state: StateUse,
     pub images: ChunkImages,
-    /// Only in a model that is not split.
+    /// The processes of a split model get it apart from the batch, and only once.
     #[serde(skip)]
     pub adapter: Option<adapter::Lora>,
 }
@@ -172,6 +172,8 @@ pub trait CausalLm: Send {
         let _ = stop;
         Some(self.forward(batch))
     }
+    /// Frees what other processes hold of the adapters that were dropped. A step does that too.
+    fn release_adapters(&mut self) {}
     /// The memory of the weights, in bytes.
     fn weight_bytes(&self) -> usize;
 }

@@ -281,7 +281,19 @@ fn human_server(server: &Server) -> String {
         Some(split) => format!("\nthe full context needs --split {split}"),
         None => String::new(),
     };
-    format!("{title}\n{table}{verdict}{more}\n\n")
+    let adapters = match layouts.iter().find(|layout| layout.default) {
+        Some(layout) if layout.adapter_bytes > 0 => format!(
+            "\nLoRA adapters share {} {}, beside the cache",
+            size(layout.adapter_bytes),
+            if hardware.gpus == 0 {
+                "in each replica"
+            } else {
+                "on each GPU"
+            }
+        ),
+        _ => String::new(),
+    };
+    format!("{title}\n{table}{verdict}{more}{adapters}\n\n")
 }
 
 /// The flag that describes an agent with this much memory in all.

@@ -2,6 +2,8 @@
 //!
 //! An adapted layer computes `W x + SCALE * B A x`. Source: Hu et al. 2021.
 
+pub mod arriving;
+
 use std::collections::BTreeMap;
 
 use half::{bf16, f16};
@@ -10,10 +12,13 @@ use izar_common::id::Hash;
 use izar_common::tune::RANK_LIMIT;
 use serde_json::{Value, json};
 
-use crate::safetensors::{self, Dtype, File};
+use crate::safetensors::{self, Dtype, File, Tensor};
 
 /// PEFT's `lora_alpha / r`. An adapter with another factor is converted when it is imported.
 pub const SCALE: f32 = 2.0;
+
+/// The memory for adapters on a card. Served weights take 2 bytes, so it holds a file of 1 GiB.
+pub const CARD_BYTES: usize = 512 << 20;
 
 /// What PEFT puts before the name of a layer.
 const PREFIX: &str = "base_model.model.";
@@ -194,6 +199,11 @@ fn matrix(file: &File, name: &str) -> Result<([usize; 2], Vec<f32>), Error> {
         return Err(bad(name, "is not a matrix"));
     };
     let data = file.data(name).map_err(Error::File)?;
+    Ok(([rows as usize, columns as usize], numbers(tensor, &data)?))
+}
+
+fn numbers(tensor: &Tensor, data: &[u8]) -> Result<Vec<f32>, Error> {
+    let name = &tensor.name;
     let (words, halves) = (data.as_chunks().0.iter(), data.as_chunks().0.iter());
     let values: Vec<f32> = match tensor.dtype {
         Dtype::F32 => words.map(|word| f32::from_le_bytes(*word)).collect(),
@@ -204,7 +214,7 @@ fn matrix(file: &File, name: &str) -> Result<([usize; 2], Vec<f32>), Error> {
     if !values.iter().all(|value| value.is_finite()) {
         return Err(bad(name, "contains a value that is not finite"));
     }
-    Ok(([rows as usize, columns as usize], values))
+    Ok(values)
 }
 
 fn header_of(bytes: &[u8]) -> Option<&[u8]> {

@@ -7,7 +7,7 @@
 //! at huggingface/safetensors, `README.md`, "Format".
 
 mod checkpoint;
-mod header;
+pub(crate) mod header;
 
 use std::collections::HashMap;
 

@@ -5,6 +5,7 @@
 //! golden tests compare them with what is loaded. This crate may use `izar-common` and `izar-formats`.
 #![forbid(unsafe_code)]
 
+mod adapters;
 mod cache;
 mod draft;
 mod draft_layers;
@@ -25,6 +26,7 @@ use izar_formats::model::vision::Vision;
 use izar_formats::model::weights::Source;
 use izar_formats::model::whisper::Whisper;
 
+pub use adapters::adapter_budget;
 pub use cache::{Cache, EXTRA_SEQUENCES};
 pub use draft::draft_options;
 use draft_layers::DraftLayers;

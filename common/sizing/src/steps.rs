@@ -22,7 +22,8 @@ pub const GRAPHS: [usize; 22] = [
 /// A card pads the rows of a large step to a multiple of this.
 const BUCKET: usize = 64;
 
-/// Kept free on a card for any model. Kernels, the nodes of graphs and the driver's rounding take up to half.
+/// Kept free on a card for any model. Kernels, the nodes of graphs and the driver's rounding take up to half,
+/// and adapters a quarter.
 pub(crate) const SPARE_BYTES: u64 = 2 << 30;
 
 /// An estimate of NCCL's buffers for each card with which a card sums.

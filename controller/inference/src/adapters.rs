@@ -21,6 +21,9 @@ use crate::models::Served;
 const PAUSE_RATIO: u32 = 9;
 const PAUSE_LIMIT: Duration = Duration::from_millis(200);
 
+/// How the agents of version 0.3.0 and before refuse every order for a split model.
+const NOT_WHEN_SPLIT: &str = "adapters need a deployment that is not split";
+
 /// What a [`Visit`] needs to move adapters between workers and storage.
 pub struct Adapters {
     pub(crate) raft: Raft,
@@ -99,6 +102,10 @@ impl<'a> Visit<'a> {
                 Err(interrupted("the worker has lost the adapter"))
             }
             Ok(JobEvent::Tuned(reply)) => Ok(reply),
+            // Another replica may be on a newer agent.
+            Ok(JobEvent::Refused { reason }) if reason == NOT_WHEN_SPLIT => Err(interrupted(
+                "the agent is too old for adapters on a split model; ask an operator to upgrade it",
+            )),
             Ok(JobEvent::Refused { reason }) => Err(Error::invalid("model", reason)),
             Ok(JobEvent::Failed {
                 reason,

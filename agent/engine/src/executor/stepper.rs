@@ -105,6 +105,7 @@ impl Stepper {
             drafter.propose(self.model.as_mut(), &self.drawers, &mut step, stop)
         });
         if step.batch.chunks.is_empty() {
+            self.model.release_adapters();
             return Some(Computed::default());
         }
         let begun = Instant::now();

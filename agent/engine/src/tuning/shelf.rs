@@ -1,17 +1,15 @@
-//! The adapters and the training runs that a worker has in memory. What is not used is soon forgotten, so
-//! an adapter that was deleted does not stay here.
+//! The training runs that a worker has in memory. What is not used is soon forgotten.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use izar_common::id::ItemId;
-use izar_common::tune::{BYTE_LIMIT, Content, PART_BYTES, Reply};
-use izar_formats::adapter::Adapter;
-use izar_models::adapter::{Base, Lora};
+use izar_common::tune::{BYTE_LIMIT, PART_BYTES, Reply};
+use izar_models::adapter::Base;
 use izar_models::training::Run;
 
 /// How long something is kept after its last use.
-const KEPT: Duration = Duration::from_secs(600);
+pub const KEPT: Duration = Duration::from_secs(600);
 
 /// Beyond this many bytes, what was used least recently is forgotten.
 const SHELF_BYTES: usize = 2 * BYTE_LIMIT;
@@ -21,7 +19,6 @@ pub struct Shelf(HashMap<ItemId, Entry>);
 
 /// See [`izar_common::tune::Order::Put`].
 pub struct Part {
-    pub content: Content,
     pub offset: usize,
     pub total: usize,
     pub bytes: Vec<u8>,
@@ -35,12 +32,11 @@ struct Entry {
 
 enum Thing {
     Arriving(Vec<u8>),
-    Adapter(Lora),
     Run(Box<Run>),
 }
 
 impl Shelf {
-    /// Adds a part. Several controllers may send the same parts at the same time.
+    /// Adds a part of a checkpoint. Several controllers may send the same parts at the same time.
     pub fn put(
         &mut self,
         now: Instant,
@@ -66,13 +62,9 @@ impl Shelf {
         }
 
         let is_whole = bytes.len() >= part.total;
-        let thing = match part.content {
-            _ if !is_whole => Thing::Arriving(bytes),
-            Content::Checkpoint => Thing::Run(Run::from_checkpoint(base, &bytes)?.into()),
-            Content::Adapter => {
-                let adapter = Adapter::from_bytes(bytes).map_err(|error| error.to_string())?;
-                Thing::Adapter(Lora::new(base, &adapter)?)
-            }
+        let thing = match is_whole {
+            true => Thing::Run(Run::from_checkpoint(base, &bytes)?.into()),
+            false => Thing::Arriving(bytes),
         };
         self.0.insert(
             name,
@@ -99,13 +91,6 @@ impl Shelf {
         }
     }
 
-    pub fn adapter(&mut self, now: Instant, name: ItemId) -> Option<Lora> {
-        match self.touch(now, name)? {
-            Thing::Adapter(adapter) => Some(adapter.clone()),
-            _ => None,
-        }
-    }
-
     pub fn take_run(&mut self, name: ItemId) -> Option<Run> {
         match self.0.remove(&name)?.thing {
             Thing::Run(run) => Some(*run),
@@ -126,7 +111,7 @@ impl Shelf {
         );
     }
 
-    /// Forgets what is too old or too much. Running sequences keep their adapters.
+    /// Forgets what is too old or too much.
     pub fn tidy(&mut self, now: Instant) {
         self.0.retain(|_, entry| now < entry.used + KEPT);
         while self.0.values().map(|entry| entry.bytes).sum::<usize>() > SHELF_BYTES {

@@ -185,7 +185,7 @@ fn activity(thread: Pid) -> Option<(Duration, bool)> {
 }
 
 /// The memory that can be used without swapping, in bytes.
-fn free_memory() -> Option<u64> {
+pub fn free_memory() -> Option<u64> {
     let info = std::fs::read_to_string("/proc/meminfo").ok()?;
     let line = info
         .lines()

@@ -4,7 +4,7 @@
 //! Only one thread may compute on a card at a time, because a graph records whatever is launched.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::{Arc, Once, OnceLock};
+use std::sync::{Arc, Mutex, Once, OnceLock};
 
 use burn::tensor::{Bytes, DType, Shape, Tensor};
 use burn_cubecl::tensor::CubeTensor;
@@ -19,6 +19,7 @@ use izar_common::wire::agent;
 
 use super::Error;
 use super::check::Trust;
+use super::low_rank::Arena;
 use crate::{dry_run, ledger};
 
 /// Planes in a cube, for all kernels whose planes work alone.
@@ -46,6 +47,7 @@ pub struct Card {
     pub(super) has_bf16: bool,
     pub(super) trust: Arc<Trust>,
     scratch: Arc<OnceLock<Buffer>>,
+    pub(super) adapters: Arc<Mutex<Arena>>,
 }
 
 /// Memory on a card.
@@ -85,6 +87,7 @@ impl Card {
             name,
             trust: Arc::new(Trust::new(uses_tensor_cores && has_tensor_cores)),
             scratch: Arc::default(),
+            adapters: Arc::default(),
         })
     }
 

@@ -1,14 +1,32 @@
 //! LoRA adapters on a card: two small products for each matrix of each adapter in a step.
+//!
+//! All adapters share one buffer, so neither their number nor the allocator's pages can exhaust the card.
+
+use std::sync::Arc;
 
 use burn::tensor::{Bytes, DType, Tensor};
 use cubecl::prelude::*;
 use half::f16;
-use izar_formats::adapter::SCALE;
+use izar_formats::adapter::{CARD_BYTES, SCALE};
 
 use super::card::{Buffer, Card, PLANES, grid};
 use super::nvidia::converge;
 use crate::low_rank::{LowRank, Run};
 use crate::{Input, ledger};
+
+/// Every device can bind a part of a buffer that begins at a multiple of this.
+const ALIGNMENT: usize = 256;
+
+/// The memory for adapters. It is filled from its start, and emptied when it is full. The adapters that
+/// are still in use are then copied again; the engine's budget ensures that they fit together.
+#[derive(Default)]
+pub(super) struct Arena {
+    /// Allocated for the first adapter.
+    memory: Option<Buffer>,
+    used_bytes: usize,
+    /// Each is valid until it is dropped here.
+    copies: Vec<Arc<Buffer>>,
+}
 
 impl Card {
     /// See [`crate::Ops::add_low_rank`].
@@ -24,7 +42,7 @@ impl Card {
             let count = rows.len();
             let rows = self.words(rows);
             for part in parts {
-                let weights = part.on_card.get_or_init(|| self.copy_of(part));
+                let weights = self.copy_of(part);
                 let low = self.empty(count * part.rank);
                 let outputs = part.outputs.len();
                 ledger::moved(weights.bytes + 4 * count * inputs, 4 * count * outputs);
@@ -76,14 +94,31 @@ impl Card {
         self.wrap(out, [rows, both / 2])
     }
 
-    /// Adapters come and go, so they use the allocator's pool.
+    /// Returns A and B on the card, for the kernels that are launched before the next call. Copies and
+    /// kernels share a stream, so a copy never overwrites what an earlier kernel has yet to read.
     fn copy_of(&self, part: &LowRank) -> Buffer {
-        let mut both = [&part.a[..], &part.b].concat();
-        both.resize(both.len().next_multiple_of(2), f16::ZERO);
-        Buffer {
-            bytes: 2 * both.len(),
-            handle: self.client.create(Bytes::from_elems(both)),
+        let mut known = part.on_card.lock().expect("a panic ends the worker");
+        if let Some(copy) = known.upgrade() {
+            return Buffer::clone(&copy);
         }
+        let mut both = [&part.a[..], &part.b].concat();
+        both.resize(both.len().next_multiple_of(ALIGNMENT / 2), f16::ZERO);
+        let bytes = 2 * both.len();
+
+        let mut arena = self.adapters.lock().expect("a panic ends the worker");
+        let allocate = || self.lasting(CARD_BYTES.min(self.buffer_limit(2) as usize));
+        let memory = arena.memory.get_or_insert_with(allocate).clone();
+        if arena.used_bytes + bytes > memory.bytes {
+            arena.copies.clear();
+            arena.used_bytes = 0;
+        }
+        let copy = memory.part(arena.used_bytes, bytes);
+        self.client.write(&copy.handle, Bytes::from_elems(both));
+        arena.used_bytes += bytes;
+        let shared = Arc::new(copy.clone());
+        *known = Arc::downgrade(&shared);
+        arena.copies.push(shared);
+        copy
     }
 }
 

@@ -108,6 +108,14 @@ impl Config {
             .reduce(|sum, bytes| sum + bytes)
     }
 
+    /// Whether it can have LoRA adapters: its layers are dense and alike, with grouped attention.
+    pub fn takes_adapters(&self) -> bool {
+        let first = &self.layers[0];
+        matches!(first.attention, Attention::Grouped { .. })
+            && first.experts().is_none()
+            && self.layers.iter().all(|layer| layer == first)
+    }
+
     /// The angle by which each pair of a head rotates between neighbouring positions, `[rotary_dim
     /// / 2]`, in radians.
     pub fn rope_frequencies(&self) -> Vec<f32> {

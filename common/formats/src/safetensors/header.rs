@@ -20,7 +20,7 @@ const METADATA: &str = "__metadata__";
 
 /// Reads and checks the header of a file that is `length` bytes long. Returns the tensors in the
 /// order of their data.
-pub(super) fn read(mut input: impl Read, length: u64) -> Result<Vec<Tensor>, Error> {
+pub(crate) fn read(mut input: impl Read, length: u64) -> Result<Vec<Tensor>, Error> {
     let mut size = [0; 8];
     if length < 8 {
         return Err(corrupt("the file ends within the length of its header"));

@@ -28,6 +28,9 @@ const LOOK_AGAIN: Duration = Duration::from_millis(50);
 /// How long a request without output waits for a replica, if the client's retry would get a fall-back.
 const WAIT_WITH_FALLBACK: Duration = Duration::from_secs(10);
 
+/// How often a choice sends its adapter to a worker. It needs that once for each worker that it runs on.
+const SUPPLIES: usize = 8;
+
 pub fn job(inference: &Inference, request: &Admitted, choice: u32, attempt: u32) -> Job {
     Job {
         turn: request.ctx.turn,
@@ -133,13 +136,23 @@ async fn resume(
     }
 }
 
-/// Sends a worker the adapter that it lacks, and then the job again.
+/// Sends a worker the adapter that it lacks, and then the job again. `tried` are the workers that have lacked
+/// it, with this one.
 pub async fn supply(
     inference: &Inference,
     request: &Admitted,
     seat: Seat,
     job: Job,
+    tried: Vec<WorkerId>,
 ) -> Result<Box<JobStream>, Error> {
+    if tried.len() > SUPPLIES {
+        let reason = "the workers keep dropping the adapter to make room for others".to_owned();
+        return Err(Error::Interrupted { reason });
+    }
+    let began = Instant::now();
+    // An answer that has begun is worth a longer wait.
+    let may_wait =
+        || began.elapsed() < inference.limits.replica_wait() || !job.delivered.is_empty();
     let adapter = request
         .served
         .adapter
@@ -153,8 +166,8 @@ pub async fn supply(
                 inference.agents.submit_to(&seat, job, watch).await,
             ))
         }
-        Err(Error::Interrupted { .. }) => {
-            place_again(inference, request, job, vec![seat.worker], RETRY_PAUSE[1]).await
+        Err(Error::Interrupted { .. }) if tried.len() < SUPPLIES && may_wait() => {
+            place_again(inference, request, job, tried, RETRY_PAUSE[1]).await
         }
         Err(error) => Err(error),
     }

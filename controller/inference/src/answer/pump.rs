@@ -40,9 +40,6 @@ use crate::output::Ending;
 use crate::reuse::Reuse;
 use crate::running::Listed;
 
-/// How often a choice sends its adapter to a worker. It needs that once for each worker that it runs on.
-const SUPPLIES: u32 = 8;
-
 /// How many agents the record of a turn names.
 const RECORDED_AGENTS: usize = 16;
 
@@ -212,8 +209,8 @@ struct Branch<'a> {
     failed: Vec<WorkerId>,
     /// The first workers that answered it with an error, or not at all, although they lived.
     erred: Vec<WorkerId>,
-    /// How often it has sent its adapter.
-    supplies: u32,
+    /// The workers that have lacked its adapter, once for each time.
+    supplied: Vec<WorkerId>,
 }
 
 /// Where a choice's events come from.
@@ -356,7 +353,7 @@ impl<'a> Pump<'a> {
                 resumed: begun_by.is_some() && request.delivery.cursor.events[choice as usize] > 0,
                 failed: Vec::new(),
                 erred: Vec::new(),
-                supplies: 0,
+                supplied: Vec::new(),
             };
             inexact |= branch.computed_by(by);
             branch
@@ -492,16 +489,14 @@ impl<'a> Pump<'a> {
         let now = Instant::now();
         if let (Ok(JobEvent::Tuned(_)), Source::Worker(stream)) =
             (&event, &self.branches[at].source)
-            && self.branches[at].supplies < SUPPLIES
         {
-            let supplied = supply(
-                self.inference,
-                self.request,
-                stream.seat(),
-                self.rest(at, 0),
-            );
-            self.branches[at].source = Source::Placing(Box::pin(supplied));
-            self.branches[at].supplies += 1;
+            let seat = stream.seat();
+            let job = self.rest(at, 0);
+            let branch = &mut self.branches[at];
+            branch.supplied.push(seat.worker.clone());
+            let tried = branch.supplied.clone();
+            let supplied = supply(self.inference, self.request, seat, job, tried);
+            branch.source = Source::Placing(Box::pin(supplied));
             return None;
         }
         if let Ok(JobEvent::Drafted(drafted)) = event {

@@ -61,6 +61,9 @@ pub struct Layout {
     pub context: u64,
     /// How many requests the cache holds at once.
     pub requests: u64,
+    /// The budget for LoRA adapters, or 0 if the model takes none. On a card, it is part of `step_bytes`.
+    #[serde(default)]
+    pub adapter_bytes: u64,
 }
 
 /// The options that a report takes as given.
@@ -156,6 +159,7 @@ fn server(
             step_bytes: footprint.step_bytes(&engine),
             cache_bytes,
             cache_tokens,
+            adapter_bytes: footprint.adapter_bytes(&engine),
             context: cache_tokens.min(footprint.context(&engine)),
             requests: cache_tokens / request_tokens.next_multiple_of(BLOCK as u64),
         }
