@@ -17,6 +17,7 @@ use izar_common::health::Load;
 use izar_common::id::ItemId;
 use izar_common::prefix::Sketch;
 use izar_common::tune::{BYTE_LIMIT, Content, Order, RANK_LIMIT, Reply, Step};
+use izar_kernels::LowRank;
 use izar_models::adapter::Base;
 use izar_models::training::Run;
 
@@ -24,9 +25,6 @@ use super::{Engine, Events, Lm, State, Watch};
 use crate::split;
 use shelf::Shelf;
 use trainer::Trainer;
-
-/// An environment variable for tests: a smaller budget for adapters, in bytes.
-const SMALLER_BUDGET: &str = "IZAR_ADAPTER_BYTES";
 
 /// An engine for a language model and its adapters.
 pub struct Tunable {
@@ -49,9 +47,10 @@ pub struct Tunable {
 impl Tunable {
     /// `lm` serves `model`. `wake` is called whenever there is something to poll.
     pub fn new(lm: Lm, model: split::Load, wake: Arc<dyn Fn() + Send + Sync>) -> Self {
+        let budget = LowRank::budget(izar_sizing::adapter_budget(&model.engine) as usize);
         Self {
             lm,
-            adapters: adapters::Cache::new(adapter_budget(&model), model.size()),
+            adapters: adapters::Cache::new(budget, model.size()),
             trainer: Trainer::new(model.clone(), wake),
             model,
             base: None,
@@ -132,12 +131,6 @@ impl Tunable {
             }
         }
     }
-}
-
-fn adapter_budget(model: &split::Load) -> usize {
-    let budget = izar_sizing::adapter_budget(&model.engine) as usize;
-    let smaller = std::env::var(SMALLER_BUDGET).ok();
-    budget.min(smaller.and_then(|text| text.parse().ok()).unwrap_or(budget))
 }
 
 /// Controllers have checked the examples, but wrong ones must never reach the kernels.

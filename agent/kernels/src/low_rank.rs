@@ -14,6 +14,9 @@ use crate::{Backend, Input, Ops, values};
 /// The most rows in one task.
 const ROWS: usize = 8;
 
+/// An environment variable for tests: a smaller budget for adapters, in bytes.
+const SMALLER_BUDGET: &str = "IZAR_ADAPTER_BYTES";
+
 /// An adapter's matrices for some outputs of a layer.
 #[derive(Debug)]
 pub struct LowRank {
@@ -44,6 +47,12 @@ impl LowRank {
             #[cfg(feature = "gpu")]
             on_card: Default::default(),
         }
+    }
+
+    /// The memory for all adapters: `planned_bytes`, unless a test has asked for less.
+    pub fn budget(planned_bytes: usize) -> usize {
+        let smaller = std::env::var(SMALLER_BUDGET).unwrap_or_default();
+        planned_bytes.min(smaller.parse().unwrap_or(usize::MAX))
     }
 
     /// For another process of the same program: its sizes, then A and B.

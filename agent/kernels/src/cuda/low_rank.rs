@@ -106,7 +106,8 @@ impl Card {
         let bytes = 2 * both.len();
 
         let mut arena = self.adapters.lock().expect("a panic ends the worker");
-        let allocate = || self.lasting(CARD_BYTES.min(self.buffer_limit(2) as usize));
+        let allocate =
+            || self.lasting(LowRank::budget(CARD_BYTES).min(self.buffer_limit(2) as usize));
         let memory = arena.memory.get_or_insert_with(allocate).clone();
         if arena.used_bytes + bytes > memory.bytes {
             arena.copies.clear();
