@@ -1,14 +1,13 @@
 //! `izar tune`: trains adapters for the project that an API key belongs to, and moves them between
 //! institutions.
 
+mod follow;
 mod merge;
 mod peft;
 
-use std::collections::HashSet;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use clap::{Args, Subcommand};
 use izar_formats::adapter::Adapter;
 use serde_json::{Value, json};
@@ -16,13 +15,13 @@ use serde_json::{Value, json};
 use crate::api::{Api, Refused, table, text};
 use crate::chat::Access;
 use crate::{erase, show};
+use follow::follow;
 use peft::Folder;
 
 const JOBS: &str = "/v1/fine_tuning/jobs";
 
-/// How often to ask for progress, and for how long the API may be unreachable meanwhile.
-const LOOK: Duration = Duration::from_secs(1);
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The fields of a job that name files.
+const FILES: [&str; 2] = ["training_file", "validation_file"];
 
 #[derive(Debug, Args)]
 pub struct Options {
@@ -49,11 +48,11 @@ enum Command {
         /// Id of the job, from `izar tune list`
         job: String,
     },
-    /// Erase an adapter for good, together with its job and its training file
+    /// Erase an adapter for good, together with its job and its training and validation files
     Remove {
         /// Name of the adapter
         adapter: String,
-        /// Keep the training file
+        /// Keep the training and validation files
         #[arg(long)]
         keep_data: bool,
         #[command(flatten)]
@@ -89,6 +88,9 @@ struct Start {
     /// Training file of conversations or texts, as JSON Lines or a JSON array
     #[arg(long)]
     data: PathBuf,
+    /// File of held-out examples, whose loss is shown before training and after each epoch
+    #[arg(long, visible_alias = "validation-file", value_name = "FILE")]
+    validation_data: Option<PathBuf>,
     /// Part of the adapter's name
     #[arg(long)]
     suffix: Option<String>,
@@ -123,9 +125,14 @@ pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()>
                 ("BASE", "/model"),
                 ("STATUS", "/status"),
                 ("ADAPTER", "/fine_tuned_model"),
+                ("ESTIMATED FINISH", "/estimated_finish"),
             ];
             show::print(as_json, &api()?.list(JOBS).await?, |jobs| {
-                table(jobs, &columns)
+                let mut jobs = jobs.to_vec();
+                for job in &mut jobs {
+                    job["estimated_finish"] = follow::estimated_finish(job).into();
+                }
+                table(&jobs, &columns)
             })
         }
         Command::Follow { job } => follow(&api()?, &job, as_json).await,
@@ -146,25 +153,14 @@ pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()>
                 let data = if keep_data {
                     ""
                 } else {
-                    ", and its training file unless another job uses it"
+                    ", and its training and validation files unless another job uses them"
                 };
                 erase::confirm(&format!("{adapter} with its job{data}")).await?;
             }
             let deleted = api.delete(&format!("/v1/models/{adapter}")).await?;
-            let is_shared = |job: &Value| {
-                jobs.iter()
-                    .any(|other| other != job && other["training_file"] == job["training_file"])
-            };
-            let job = jobs
-                .iter()
-                .find(|job| job["fine_tuned_model"] == adapter && !keep_data);
-            if job.is_some_and(is_shared) {
-                eprintln!("the training file stays, because another job uses it");
-            } else if let Some(job) = job {
-                let path = format!("/v1/files/{}", text(&job["training_file"]));
-                api.delete(&path)
-                    .await
-                    .context("the adapter is removed, but not its training file")?;
+            let job = jobs.iter().find(|job| job["fine_tuned_model"] == adapter);
+            if let Some(job) = job.filter(|_| !keep_data) {
+                remove_files(&api, job, &jobs).await?;
             }
             show::print(as_json, &deleted, |_| format!("removed {adapter}\n"))
         }
@@ -214,23 +210,51 @@ fn explain_size(error: anyhow::Error, bytes: usize) -> anyhow::Error {
     }
 }
 
+/// Deletes the files of a removed job, unless another one of `jobs` uses them.
+async fn remove_files(api: &Api, job: &Value, jobs: &[Value]) -> anyhow::Result<()> {
+    for field in FILES {
+        let Some(file) = job[field].as_str() else {
+            continue;
+        };
+        let name = field.replace('_', " ");
+        let mut others = jobs.iter().filter(|other| *other != job);
+        if others.any(|other| FILES.iter().any(|field| other[*field] == file)) {
+            eprintln!("the {name} stays, because another job uses it");
+        } else if let Err(error) = api.delete(&format!("/v1/files/{file}")).await
+            && !matches!(error.downcast_ref(), Some(Refused { status: 404, .. }))
+        {
+            return Err(error.context(format!("the adapter is removed, but not its {name}")));
+        }
+    }
+    Ok(())
+}
+
 async fn start(api: &Api, start: Start, as_json: bool) -> anyhow::Result<()> {
-    let file = api
-        .upload(&start.data, "fine-tune")
-        .await
-        .with_context(|| start.data.display().to_string())?;
     let hyperparameters = json!({
         "n_epochs": start.epochs, "batch_size": start.batch_size, "rank": start.rank,
         "learning_rate_multiplier": start.learning_rate_multiplier,
     });
-    let body = json!({
-        "model": start.model, "training_file": file, "suffix": start.suffix, "seed": start.seed,
-        "hyperparameters": hyperparameters,
+    let mut body = json!({
+        "model": start.model, "suffix": start.suffix, "seed": start.seed, "hyperparameters": hyperparameters,
     });
-    let job = api.post(JOBS, &body).await;
+    let create = async {
+        let paths = std::iter::once(&start.data).chain(&start.validation_data);
+        for (field, path) in FILES.into_iter().zip(paths) {
+            let file = api.upload(path, "fine-tune").await;
+            body[field] = file.with_context(|| path.display().to_string())?.into();
+        }
+        api.post(JOBS, &body).await
+    };
+    let job: anyhow::Result<Value> = create.await;
     if job.is_err() {
-        // The first error is the one to report.
-        let _ = api.delete(&format!("/v1/files/{file}")).await;
+        for file in FILES
+            .map(|field| body[field].as_str())
+            .into_iter()
+            .flatten()
+        {
+            // The first error is the one to report.
+            let _ = api.delete(&format!("/v1/files/{file}")).await;
+        }
     }
     let job = job?;
     if start.detach {
@@ -241,45 +265,6 @@ async fn start(api: &Api, start: Start, as_json: bool) -> anyhow::Result<()> {
         text(&job["id"])
     );
     follow(api, &text(&job["id"]), as_json).await
-}
-
-/// Prints new events to standard error. A controller may fail meanwhile.
-async fn follow(api: &Api, id: &str, as_json: bool) -> anyhow::Result<()> {
-    let (mut shown, mut answered) = (HashSet::new(), Instant::now());
-    loop {
-        let look = async {
-            let job = api.get(&format!("{JOBS}/{id}")).await?;
-            anyhow::Ok((
-                job,
-                api.get(&format!("{JOBS}/{id}/events?limit=100")).await?,
-            ))
-        };
-        let is_final = |error: &anyhow::Error| {
-            error
-                .downcast_ref::<Refused>()
-                .is_some_and(|refused| refused.status < 429)
-        };
-        match look.await {
-            Err(error) if is_final(&error) || answered.elapsed() > PATIENCE => return Err(error),
-            Err(_) => {}
-            Ok((job, events)) => {
-                answered = Instant::now();
-                let events = events["data"].as_array().into_iter().flatten().rev();
-                events
-                    .filter(|event| shown.insert(text(&event["id"])))
-                    .for_each(|event| eprintln!("{}", text(&event["message"])));
-                match &*text(&job["status"]) {
-                    "succeeded" => {
-                        return show::print(as_json, &job, |job| ready(&job["fine_tuned_model"]));
-                    }
-                    "failed" => bail!("the job failed: {}", text(&job["error"]["message"])),
-                    "cancelled" => bail!("the job was cancelled"),
-                    _ => {}
-                }
-            }
-        }
-        tokio::time::sleep(LOOK).await;
-    }
 }
 
 fn ready(name: &Value) -> String {

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::chat::Token;
 use crate::id::{Hash, ItemId};
 use crate::wire::peer::raw;
+use crate::wire::{Tagged, level};
 
 /// The most bytes in one order or reply.
 pub const PART_BYTES: usize = 1 << 20;
@@ -36,6 +37,9 @@ pub enum Order {
         offset: u32,
     },
     Train(Step),
+    /// Asks whether the worker can take all steps of a job. If so, it loads the frozen weights.
+    Check(Tagged<Demand>),
+    Evaluate(Tagged<Evaluation>),
 }
 
 /// What is sent to a worker.
@@ -59,6 +63,32 @@ pub struct Step {
     pub examples: Vec<Example>,
 }
 
+/// What decides how much memory a job takes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Demand {
+    pub rank: u32,
+    /// The tokens of its longest example.
+    pub tokens: u32,
+    /// A job that has not begun must leave a margin, which it may use up later.
+    pub has_begun: bool,
+}
+
+/// What a worker says to a [`Demand`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Verdict {
+    pub checkpoint_bytes: u64,
+    /// Set if its memory does not suffice, with the numbers.
+    pub shortage: Option<String>,
+}
+
+/// Examples whose loss is measured. Nothing is learned from them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Evaluation {
+    /// `None` stands for the base model.
+    pub run: Option<ItemId>,
+    pub examples: Vec<Example>,
+}
+
 /// A text to learn from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Example {
@@ -79,6 +109,38 @@ pub enum Reply {
         #[serde(with = "raw")]
         bytes: Vec<u8>,
     },
-    /// The mean cross-entropy of the predicted tokens before the update, in nats.
+    /// The mean cross-entropy of the predicted tokens before the update, in nats. This also answers an
+    /// [`Evaluation`].
     Trained { loss: f32 },
+    /// Answers a [`Demand`].
+    Checked(Tagged<Verdict>),
+}
+
+impl Order {
+    /// The feature level that knows it.
+    pub fn level(&self) -> u16 {
+        match self {
+            Self::Put { .. } | Self::Get { .. } | Self::Train(_) => level::FIRST,
+            Self::Check(_) | Self::Evaluate(_) => level::FOURTH,
+        }
+    }
+}
+
+impl Example {
+    /// The number of tokens that count in its loss.
+    pub fn predicted(&self) -> usize {
+        self.tokens.len() - self.prompt as usize
+    }
+}
+
+/// Divides examples into batches of up to `limit` tokens, in order. A longer example is alone in its batch.
+pub fn batches(mut rest: &[Example], limit: usize) -> impl Iterator<Item = &[Example]> {
+    std::iter::from_fn(move || {
+        let mut tokens = 0;
+        let fitting = rest.iter().take_while(|example| {
+            tokens += example.tokens.len();
+            tokens <= limit
+        });
+        rest.split_off(..fitting.count().max(1))
+    })
 }

@@ -5,10 +5,13 @@
 //! to other processes too.
 
 mod adapters;
+mod free_memory;
 mod shelf;
+mod task;
 mod trainer;
 
 use std::collections::VecDeque;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -16,7 +19,7 @@ use izar_common::chat::{Job, JobEvent, Task};
 use izar_common::health::Load;
 use izar_common::id::ItemId;
 use izar_common::prefix::Sketch;
-use izar_common::tune::{BYTE_LIMIT, Content, Order, RANK_LIMIT, Reply, Step};
+use izar_common::tune::{BYTE_LIMIT, Content, Example, Order, RANK_LIMIT, Reply};
 use izar_kernels::LowRank;
 use izar_models::adapter::Base;
 use izar_models::training::Run;
@@ -35,10 +38,10 @@ pub struct Tunable {
     adapters: adapters::Cache,
     shelf: Shelf,
     trainer: Trainer,
-    /// Steps with their job numbers. The agent limits how many jobs a worker has.
-    waiting: VecDeque<(u64, Step)>,
-    /// The job and the run of the step that is being computed.
-    training: Option<(u64, ItemId)>,
+    /// The trainer's orders with their job numbers. The agent limits how many jobs a worker has.
+    waiting: VecDeque<(u64, Order)>,
+    /// The job and the run of the order that is being computed.
+    training: Option<(u64, Option<ItemId>)>,
     watch: Watch,
     /// Events for the next poll.
     answers: Events,
@@ -88,16 +91,16 @@ impl Tunable {
                     return self.shelf.put(now, base, name, part).map(Some);
                 }
                 if offset == 0
-                    && let Some(free) = trainer::free_memory()
+                    && let Some(free) = free_memory::read(Path::new("/"))
                 {
-                    self.adapters.set_free_memory(free as usize);
+                    self.adapters.set_free_memory(free.bytes as usize);
                 }
                 self.adapters.put(now, base, number, name, part)
             }
             Order::Get { run, offset } => Ok(Some(self.shelf.get(now, run, offset as usize))),
-            Order::Train(step) => {
-                check(&step, base)?;
-                self.waiting.push_back((number, step));
+            Order::Train(_) | Order::Check(_) | Order::Evaluate(_) => {
+                check(&order, base)?;
+                self.waiting.push_back((number, order));
                 Ok(None)
             }
         }
@@ -119,13 +122,12 @@ impl Tunable {
 
     fn train_next(&mut self) {
         while let (None, Some(base)) = (self.training, &self.base)
-            && let Some((number, step)) = self.waiting.pop_front()
+            && let Some((number, order)) = self.waiting.pop_front()
         {
-            let new = || (step.number == 1).then(|| Run::new(base, step.rank as usize));
-            match self.shelf.take_run(step.run).or_else(new) {
-                Some(run) => {
-                    self.training = Some((number, step.run));
-                    self.trainer.submit(base.clone(), run, step);
+            match take_task(&mut self.shelf, base, order) {
+                Some((run, task)) => {
+                    self.training = Some((number, run));
+                    self.trainer.submit(base.clone(), task);
                 }
                 None => self.answers.push((number, JobEvent::Tuned(Reply::Missing))),
             }
@@ -133,19 +135,48 @@ impl Tunable {
     }
 }
 
+/// Joins an order with its run, and returns the run's name too. Returns `None` if the run is lost.
+fn take_task(shelf: &mut Shelf, base: &Base, order: Order) -> Option<(Option<ItemId>, task::Task)> {
+    match order {
+        Order::Check(demand) => Some((None, task::Task::Check(demand.0))),
+        Order::Train(step) => {
+            let new = || (step.number == 1).then(|| Run::new(base, step.rank as usize));
+            let run = shelf.take_run(step.run).or_else(new)?;
+            Some((Some(step.run), task::Task::Train(run, step)))
+        }
+        Order::Evaluate(evaluation) => {
+            let run = match evaluation.run {
+                Some(name) => shelf.take_run(name)?,
+                // A new adapter changes nothing.
+                None => Run::new(base, 1),
+            };
+            Some((
+                evaluation.run,
+                task::Task::Evaluate(run, evaluation.0.examples),
+            ))
+        }
+        Order::Put { .. } | Order::Get { .. } => None,
+    }
+}
+
 /// Controllers have checked the examples, but wrong ones must never reach the kernels.
-fn check(step: &Step, base: &Base) -> Result<(), String> {
-    if Run::bytes(base, step.rank as usize) > BYTE_LIMIT {
+fn check(order: &Order, base: &Base) -> Result<(), String> {
+    let is_valid = |example: &Example| {
+        let mut tokens = example.tokens.iter();
+        (1..example.tokens.len()).contains(&(example.prompt as usize))
+            && tokens.all(|token| (*token as usize) < base.config.vocabulary)
+    };
+    let fit = |examples: &[Example]| !examples.is_empty() && examples.iter().all(is_valid);
+    let (rank, do_fit) = match order {
+        Order::Check(demand) => (demand.rank as usize, true),
+        Order::Train(step) => (step.rank as usize, fit(&step.examples)),
+        Order::Evaluate(evaluation) => (1, fit(&evaluation.examples)),
+        Order::Put { .. } | Order::Get { .. } => return Ok(()),
+    };
+    if Run::bytes(base, rank) > BYTE_LIMIT {
         return Err("a checkpoint would be larger than 1 GiB; use a lower rank".to_owned());
     }
-    let is_valid = step.examples.iter().all(|example| {
-        (1..example.tokens.len()).contains(&(example.prompt as usize))
-            && example
-                .tokens
-                .iter()
-                .all(|token| (*token as usize) < base.config.vocabulary)
-    });
-    if is_valid && !step.examples.is_empty() && (1..=RANK_LIMIT).contains(&(step.rank as usize)) {
+    if do_fit && (1..=RANK_LIMIT).contains(&rank) {
         Ok(())
     } else {
         Err("the examples do not fit the model".to_owned())
@@ -194,9 +225,11 @@ impl Engine for Tunable {
                 events.push((
                     number,
                     match outcome {
-                        Ok((run, loss)) => {
-                            self.shelf.return_run(now, name, run);
-                            JobEvent::Tuned(Reply::Trained { loss })
+                        Ok((run, reply)) => {
+                            if let Some((name, run)) = name.zip(run) {
+                                self.shelf.return_run(now, name, run);
+                            }
+                            JobEvent::Tuned(reply)
                         }
                         Err(event) => event,
                     },

@@ -23,7 +23,7 @@ use super::cpu::memory::room;
 use super::cpu::{done, made, pool, rows, slice, whole};
 use super::host::{add_scaled, inverse_rms};
 pub use attention::{Sequences, attend};
-pub use projection::{Frozen, Pause, Projection, cross_entropy, project};
+pub use projection::{Frozen, LOGIT_ROWS, Pause, Projection, cross_entropy, project};
 
 /// Rows in one task.
 const ROWS: usize = 16;

@@ -11,7 +11,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use burn::tensor::Tensor;
-use izar_common::tune::Example;
+use izar_common::tune::{Example, batches};
 use izar_formats::adapter::{Adapter, Pair};
 use izar_formats::model::weights::Source;
 use izar_kernels::cpu::isa::Isa;
@@ -47,6 +47,14 @@ pub struct Network {
     longest_pass: Cell<usize>,
 }
 
+/// What a [`Network`] takes, in bytes.
+pub struct Memory {
+    pub weights: u64,
+    /// Only while it loads: the largest matrix as f32, and its transpose.
+    pub loading: u64,
+    pub activations: u64,
+}
+
 /// The weights of a layer's norms.
 struct Layer {
     attention: Arc<Vec<f32>>,
@@ -64,19 +72,24 @@ pub struct Run {
 }
 
 impl Network {
-    /// About how much memory it takes to train on examples of this length, in bytes: for the weights,
-    /// and for the activations.
-    pub fn memory(base: &Base, tokens: usize) -> (u64, u64) {
-        let (mut weights, mut row) = (2 * base.config.vocabulary * base.config.hidden, 0);
+    /// About how much memory it takes to train on examples of this length, without the adapter.
+    pub fn memory(base: &Base, tokens: usize) -> Memory {
+        let table = base.config.vocabulary * base.config.hidden;
+        let mut weights = table + if base.config.tied { 0 } else { table / 2 };
+        let mut largest = table;
+        let mut row = 0;
         for (inputs, parts) in base.sites() {
             let outputs: usize = parts.iter().map(|(_, outputs)| outputs).sum();
             weights += inputs * outputs;
+            largest = largest.max(inputs * outputs);
             row += inputs + outputs;
         }
-        (
-            4 * weights as u64,
-            6 * (row * tokens.max(PASS_TOKENS)) as u64,
-        )
+        let logits = gradients::LOGIT_ROWS * base.config.vocabulary;
+        Memory {
+            weights: 4 * weights as u64,
+            loading: 8 * largest as u64,
+            activations: 6 * (row * tokens.max(PASS_TOKENS) + logits) as u64,
+        }
     }
 
     pub fn load(base: Base, source: &Source, pause: &Pause) -> Result<Self, Error> {
@@ -148,24 +161,15 @@ impl Network {
         examples: &[Example],
         stop: &AtomicBool,
     ) -> Option<(f32, Adapter)> {
-        let predicted = |example: &Example| example.tokens.len() - example.prompt as usize;
-        let share = 1.0 / examples.iter().map(predicted).sum::<usize>() as f32;
-        let (mut loss, mut sum, mut rest) = (0.0, zeros(adapter), examples);
-        while !rest.is_empty() {
+        let share = 1.0 / examples.iter().map(Example::predicted).sum::<usize>() as f32;
+        let (mut loss, mut sum) = (0.0, zeros(adapter));
+        for pass in batches(examples, PASS_TOKENS) {
             if stop.load(Relaxed) {
                 return None;
             }
-            let mut tokens = 0;
-            let fitting = rest.iter().take_while(|example| {
-                tokens += example.tokens.len();
-                tokens <= PASS_TOKENS
-            });
-            let pass = rest
-                .split_off(..fitting.count().max(1))
-                .expect("they were counted");
-
             self.reuse_memory(pass.iter().map(|example| example.tokens.len()).sum());
-            let leaves = self.leaves(adapter);
+            let leaves = self.leaves(adapter).into_iter();
+            let leaves: Vec<_> = leaves.map(|pair| pair.map(Tensor::require_grad)).collect();
             let total = self.loss(&leaves, pass);
             let mut gradients = total.backward();
             loss += share * values(total)[0];
@@ -193,12 +197,30 @@ impl Network {
         Some((loss, sum))
     }
 
+    /// Like [`Network::gradient`], but returns only the loss, and so keeps no activations.
+    pub fn evaluate(
+        &self,
+        adapter: &Adapter,
+        examples: &[Example],
+        stop: &AtomicBool,
+    ) -> Option<f32> {
+        let leaves = self.leaves(adapter);
+        let mut sum = 0.0;
+        for pass in batches(examples, PASS_TOKENS) {
+            if stop.load(Relaxed) {
+                return None;
+            }
+            sum += values(self.loss(&leaves, pass))[0];
+        }
+        Some(sum / examples.iter().map(Example::predicted).sum::<usize>() as f32)
+    }
+
     /// Lets a pass use the memory of earlier ones. If it is longer than all of them, their memory would
     /// not fit, and is freed.
     fn reuse_memory(&self, tokens: usize) {
         if tokens > self.longest_pass.get() {
             self.longest_pass.set(tokens);
-            memory::keep(Self::memory(&self.base, tokens).1 as usize);
+            memory::keep(Self::memory(&self.base, tokens).activations as usize);
         }
     }
 
@@ -210,7 +232,7 @@ impl Network {
             let b: Vec<f32> = pairs.iter().flat_map(|pair| &pair.b).copied().collect();
             let (rank, outputs) = (pairs[0].rank, b.len() / pairs[0].rank);
             let b = View::new(&b, rank).transposed().to_vec();
-            [gradients::input(a, inputs), gradients::input(b, outputs)].map(Tensor::require_grad)
+            [gradients::input(a, inputs), gradients::input(b, outputs)]
         };
         self.base.sites().map(site).collect()
     }

@@ -45,6 +45,8 @@ fn train(network: &Network, run: &mut Run, steps: std::ops::RangeInclusive<u32>)
         let (loss, gradient) = network
             .gradient(&run.adapter, &golden.examples, &false.into())
             .unwrap();
+        let evaluated = network.evaluate(&run.adapter, &golden.examples, &false.into());
+        assert!((evaluated.unwrap() - loss).abs() < 1e-5);
         assert!(run.update(&gradient, number, golden.learning_rate));
         loss
     };

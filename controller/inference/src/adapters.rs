@@ -42,6 +42,20 @@ pub struct Visit<'a> {
     watch: Option<Watch>,
 }
 
+impl Adapters {
+    /// The workers whose agents are too old for an order.
+    pub fn too_old_for(&self, order: &Order) -> Vec<WorkerId> {
+        let fleet = self.agents.fleet();
+        let old = fleet
+            .agents
+            .values()
+            .filter(|view| view.level < order.level());
+        old.flat_map(|view| view.workers())
+            .map(|report| report.worker.clone())
+            .collect()
+    }
+}
+
 impl<'a> Visit<'a> {
     pub fn new(adapters: &'a Adapters, served: &'a Served, seat: Option<Seat>) -> Self {
         Self {

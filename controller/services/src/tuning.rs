@@ -6,18 +6,18 @@
 
 pub mod dataset;
 pub mod plan;
+mod run;
 pub mod slots;
+mod storage;
+pub mod validation;
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use izar_common::clock::wall_ms;
 use izar_common::id::{DeploymentId, ItemId, NodeId, ProjectId};
-use izar_common::tune::{Content, Order, Reply, Step};
+use izar_common::tune::{Content, Example};
 use izar_consensus::raft::Raft;
 use izar_formats::adapter::Adapter;
 use izar_inference::adapters::{Adapters, Visit, unexpected};
-use izar_inference::aside::aside;
 use izar_inference::auth::Caller;
 use izar_inference::budget::Budget;
 use izar_inference::error::Error;
@@ -34,7 +34,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use plan::Plan;
+use run::{CHECKPOINT_AFTER, End, Runner, Turn};
 use slots::Slots;
+use storage::Claims;
+use validation::{HeldOut, Validation};
 
 /// The most steps of a job. Their losses must fit into a label.
 pub const STEP_LIMIT: usize = 20_000;
@@ -44,23 +47,6 @@ pub const BATCH_LIMIT: usize = 1024;
 
 /// The most jobs of a tenant that are queued or running at a site.
 const JOB_LIMIT: usize = 100;
-
-/// The learning rate with a multiplier of 1.
-const LEARNING_RATE: f32 = 5e-4;
-
-/// The time until the first checkpoint. It doubles with each one, up to the second value.
-const CHECKPOINT_AFTER: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(300)];
-
-/// The shortest time between two reports of progress.
-const REPORT_EVERY: Duration = Duration::from_secs(1);
-
-/// A job has diverged if this many steps in a row have a mean loss above twice the first one, and above
-/// what a model reaches that knows only how common each token is.
-const DIVERGED_STEPS: usize = 5;
-const DIVERGED_LOSS: f32 = 6.0;
-
-/// How often in a row workers may fail without a new step.
-const FRUITLESS: usize = 8;
 
 /// The label of a [`Kind::Job`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -73,6 +59,9 @@ pub struct Job {
     pub multiplier: f32,
     pub rank: u32,
     pub metadata: Option<std::collections::BTreeMap<String, String>>,
+    /// From feature level 4 on. It does not own the job, because the adapter holds no traces of it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub validation_file: Option<ItemId>,
 }
 
 /// What a job has done: the label of its [`Kind::Progress`], its [`Kind::Checkpoint`] and its adapter.
@@ -89,6 +78,11 @@ pub struct Log {
     /// What the project's word list found when the job began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub screened: Option<Screened>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub validation: Option<Validation>,
+    /// How long the rest will take at the pace so far.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remaining_s: Option<u64>,
 }
 
 /// Checks and runs tuning jobs, and imports adapters.
@@ -100,6 +94,24 @@ pub struct Tuning {
     keys: Arc<Keys>,
     models: Arc<Models>,
     budget: Arc<Budget>,
+    claims: Claims,
+}
+
+/// The examples of a file.
+struct Encoded {
+    examples: Vec<Example>,
+    screened: Option<Screened>,
+    memory: Charge,
+}
+
+/// What a job keeps in memory while it has a slot.
+struct Data {
+    plan: Plan,
+    held_out: Option<HeldOut>,
+    training: Training,
+    screened: Option<Screened>,
+    /// Pays for the plan.
+    _memory: Charge,
 }
 
 impl Tuning {
@@ -112,6 +124,7 @@ impl Tuning {
             keys: handles.keys.clone(),
             models: handles.models.clone(),
             budget: handles.budget.clone(),
+            claims: Claims::default(),
         })
     }
 
@@ -226,23 +239,14 @@ impl Tuning {
                 let _slot = slots.take().await;
                 let began = Instant::now();
                 let served = self.base(&mandate.caller(&self.keys)?, job.model.as_str())?;
-                let (plan, training, screened, _memory) = self.prepare(item, &job, &served).await?;
-                let mut runner = Runner {
-                    tuning: self,
+                let data = self.prepare(item, &job, &served).await?;
+                let turn = Turn {
                     slots,
-                    item,
-                    job: &job,
-                    served: &served,
-                    plan,
-                    training,
-                    screened,
-                    visit: Visit::new(&self.adapters, &served, None).for_job(item),
                     // A large file must not spend most of its turns on being encoded again.
                     keeps_slot_until: began + 2 * began.elapsed(),
                     interval: &mut interval,
-                    furthest: 0,
-                    fruitless: 0,
                 };
+                let mut runner = Runner::new(self, item, &job, &served, data, turn);
                 if runner.persist().await? == End::Trained {
                     return Ok(());
                 }
@@ -251,38 +255,66 @@ impl Tuning {
         mandate.run(&self.keys, Box::pin(turns)).await
     }
 
-    /// Encodes the training file. The charge pays for the plan.
-    async fn prepare(
-        &self,
-        item: &Item,
-        job: &Job,
-        served: &Served,
-    ) -> Result<(Plan, Training, Option<Screened>, Charge), Error> {
+    /// Encodes a job's files.
+    async fn prepare(&self, item: &Item, job: &Job, served: &Served) -> Result<Data, Error> {
         let file = self.items.find(&item.project, item.owners[0], |_| true)?;
         let Kind::File { digest } = file.kind else {
             return Err(unexpected());
         };
-        let mut memory = self.budget.open(&item.tenant, &item.key);
+        let learned = self.encode(item, file.id, served).await?;
+        let held_out = match job.validation_file {
+            None => None,
+            Some(file) => match self.encode(item, file, served).await {
+                // The runner reports that it was deleted.
+                Err(Error::UnknownItem { .. }) => None,
+                encoded => Some(encoded.map_err(validation::blame)?),
+            },
+        };
+
+        let job = job.clone();
+        let revision = served.revision;
+        let join = move || {
+            let held_out = held_out
+                .map(|file| HeldOut::new(file, &learned.examples))
+                .transpose()?;
+            let plan = Plan::new(learned.examples, &job)?;
+            let (examples, tokens) = plan.size();
+            Ok(Data {
+                plan,
+                held_out,
+                training: Training {
+                    revision,
+                    digest,
+                    examples,
+                    tokens,
+                },
+                screened: learned.screened,
+                _memory: learned.memory,
+            })
+        };
+        let threads = &self.budget.shares.bulk;
+        threads.run_in_background(&item.tenant, join).await
+    }
+
+    async fn encode(&self, job: &Item, file: ItemId, served: &Served) -> Result<Encoded, Error> {
+        let file = self.items.find(&job.project, file, |_| true)?;
+        let mut memory = self.budget.open(&job.tenant, &job.key);
         memory.reserve(file.bytes as usize)?;
         let content = self.items.content(&file).await?;
 
-        let mut screen = self.screen(&item.project).await?;
-        let (job, served) = (job.clone(), served.clone());
+        let mut screen = self.screen(&job.project).await?;
+        let served = served.clone();
         let encode = move || {
             let examples = dataset::encode(&content, &served, screen.as_mut(), &mut memory)?;
-            let plan = Plan::new(examples, &job)?;
             memory.shrink(file.bytes as usize);
-            let (examples, tokens) = plan.size();
-            let training = Training {
-                revision: served.revision,
-                digest,
+            Ok(Encoded {
                 examples,
-                tokens,
-            };
-            Ok((plan, training, screen.map(FileScreen::finish), memory))
+                screened: screen.map(FileScreen::finish),
+                memory,
+            })
         };
         let threads = &self.budget.shares.bulk;
-        threads.run_in_background(&item.tenant, encode).await
+        threads.run_in_background(&job.tenant, encode).await
     }
 }
 
@@ -292,151 +324,4 @@ fn adapter(id: ItemId, suffix: Option<&str>, base: &Served, training: Option<Tra
         base: base.deployment.clone(),
         training,
     }
-}
-
-/// A job while it has a slot.
-struct Runner<'a> {
-    tuning: &'a Tuning,
-    slots: &'a Slots,
-    item: &'a Item,
-    job: &'a Job,
-    served: &'a Served,
-    plan: Plan,
-    training: Training,
-    screened: Option<Screened>,
-    visit: Visit<'a>,
-    keeps_slot_until: Instant,
-    /// The time between checkpoints, which goes on growing in the job's next turn.
-    interval: &'a mut Duration,
-    /// The most steps that any run has taken, and the failures since then.
-    furthest: usize,
-    fruitless: usize,
-}
-
-/// Why a job gives up its slot.
-#[derive(PartialEq)]
-enum End {
-    /// Its adapter is stored.
-    Trained,
-    /// It has saved a checkpoint, and another tenant's job waits.
-    Yielded,
-}
-
-impl Runner<'_> {
-    /// Runs on one worker after the other, as long as they fail.
-    async fn persist(&mut self) -> Result<End, Error> {
-        loop {
-            match self.run().await {
-                Err(Error::Interrupted { reason }) if self.fruitless >= FRUITLESS => {
-                    return Err(Error::Failed { reason });
-                }
-                Err(error @ Error::Interrupted { .. }) => {
-                    log::warn!(job:% = self.item.id, error:%; "a tuning job continues from its last checkpoint");
-                    self.fruitless += 1;
-                    *self.interval = CHECKPOINT_AFTER[0];
-                    let seat = self.visit.seat.take();
-                    self.visit.avoid.extend(seat.map(|seat| seat.worker));
-                    izar_inference::internal::pause(&error).await;
-                }
-                result => return result,
-            }
-        }
-    }
-
-    /// Takes the steps after the last checkpoint on one worker.
-    async fn run(&mut self) -> Result<End, Error> {
-        // A former leader may still be using its own run on the same worker.
-        let run = ItemId::random(wall_ms());
-        let mut log = Log {
-            total: self.plan.steps(),
-            screened: self.screened.clone(),
-            ..Log::default()
-        };
-        if let Some(checkpoint) = self.tuning.items.owned(self.item, &Kind::Checkpoint).pop() {
-            log = self.tuning.items.label(&checkpoint).await?;
-            self.visit
-                .supply(run, Content::Checkpoint, &checkpoint)
-                .await?;
-        }
-
-        let first = log.steps.len();
-        let (mut saved, mut reported) = (Instant::now(), Instant::now());
-        for done in first..log.total {
-            let loss = self.step(run, done).await?;
-            if done >= self.furthest {
-                (self.furthest, self.fruitless) = (done + 1, 0);
-            }
-            let seat = self.visit.seat.as_ref().filter(|_| done == first);
-            log.starts
-                .extend(seat.map(|seat| (done, wall_ms() / 1000, seat.agent.clone())));
-            log.steps.push((wall_ms() / 1000, loss));
-            check_converges(&log.steps)?;
-
-            let is_due = saved.elapsed() >= *self.interval && done + 1 < log.total;
-            if is_due {
-                log.saved = done + 1;
-                let checkpoint = self.child(Kind::Checkpoint);
-                self.visit
-                    .save(run, Content::Checkpoint, checkpoint, &log)
-                    .await?;
-                saved = Instant::now();
-                *self.interval = CHECKPOINT_AFTER[1].min(2 * *self.interval);
-            }
-            // A long log is written less often.
-            if is_due || reported.elapsed() >= REPORT_EVERY * (1 + done as u32 / 1000) {
-                self.tuning
-                    .items
-                    .put(self.child(Kind::Progress), &log, &[])
-                    .await?;
-                reported = Instant::now();
-            }
-            if is_due && saved >= self.keeps_slot_until && self.slots.are_scarce() {
-                return Ok(End::Yielded);
-            }
-        }
-
-        let mut result = self.child(Kind::Job);
-        let training = Some(self.training.clone());
-        result.kind = adapter(result.id, self.job.suffix.as_deref(), self.served, training);
-        self.visit.save(run, Content::Adapter, result, &log).await?;
-        Ok(End::Trained)
-    }
-
-    async fn step(&mut self, run: ItemId, done: usize) -> Result<f32, Error> {
-        // The rate rises during the first twentieth of the steps, and then falls to zero.
-        let (number, total) = (done as f32 + 1.0, self.plan.steps() as f32);
-        let share = (20.0 * number / total).min(1.0 - done as f32 / total);
-        let step = Step {
-            run,
-            number: done as u32 + 1,
-            rank: self.job.rank,
-            learning_rate: LEARNING_RATE * self.job.multiplier * share,
-            // The slots limit how many jobs shuffle at once.
-            examples: aside(|| self.plan.examples(done)),
-        };
-        match self.visit.order(Order::Train(step)).await? {
-            Reply::Trained { loss } => Ok(loss),
-            _ => Err(unexpected()),
-        }
-    }
-
-    fn child(&self, kind: Kind) -> Item {
-        self.tuning.items.child(self.item, kind)
-    }
-}
-
-fn check_converges(steps: &[(u64, f32)]) -> Result<(), Error> {
-    let (first, recent) = (
-        steps[0].1,
-        &steps[steps.len().saturating_sub(DIVERGED_STEPS)..],
-    );
-    let mean = recent.iter().map(|(_, loss)| loss).sum::<f32>() / recent.len() as f32;
-    if mean.is_finite() && mean <= DIVERGED_LOSS.max(2.0 * first) {
-        return Ok(());
-    }
-    let message = format!(
-        "the loss diverged: it went from {first:.2} to {mean:.2} in {} steps; start again with a lower learning_rate_multiplier",
-        steps.len()
-    );
-    Err(Error::invalid("learning_rate_multiplier", message))
 }

@@ -13,7 +13,7 @@ use izar_common::id::{NumericsId, WorkerId};
 use izar_common::image::{Image, Size};
 use izar_common::manifest::Kind;
 use izar_common::seal::DataKey;
-use izar_common::tune::{Content, Example, Order, Reply, Step};
+use izar_common::tune::{Content, Demand, Evaluation, Example, Order, Reply, Step, Verdict};
 use izar_common::wire::Tagged;
 use izar_common::wire::agent::{
     Activations, Assignment, CacheType, Card, Cards, Device, Down, EngineOptions, FellBack,
@@ -360,6 +360,15 @@ pub fn agent(frames: &mut Frames) {
         tokens: vec![1, 300],
         prompt: 1,
     }];
+    let demand = Demand {
+        rank: 8,
+        tokens: 300,
+        has_begun: false,
+    };
+    let evaluation = Evaluation {
+        run: Some(run),
+        examples: examples.clone(),
+    };
     let step = Step {
         run,
         number: 2,
@@ -388,6 +397,8 @@ pub fn agent(frames: &mut Frames) {
         ("put", Task::Tune(put)),
         ("get", Task::Tune(Order::Get { run, offset: 300 })),
         ("train", Task::Tune(Order::Train(step))),
+        ("check", Task::Tune(Order::Check(Tagged(demand)))),
+        ("evaluate", Task::Tune(Order::Evaluate(Tagged(evaluation)))),
         ("illustrated", Task::answer(Some(run), vec![image])),
     ] {
         let (worker, job) = (name("echo.1"), Job { task, ..job() });
@@ -599,7 +610,11 @@ pub fn job_events(frames: &mut Frames) {
         accepted: 300,
         rejected: 2,
     }));
-    for event in all_job_events().into_iter().chain([drafted]) {
+    let checked = JobEvent::Tuned(Reply::Checked(Tagged(Verdict {
+        checkpoint_bytes: 300,
+        shortage: Some("why".into()),
+    })));
+    for event in all_job_events().into_iter().chain([drafted, checked]) {
         frames.check("job-event", job_event(&event), &event);
     }
 }
@@ -625,6 +640,7 @@ fn job_event(event: &JobEvent) -> &'static str {
         JobEvent::Tuned(Reply::Stored { .. }) => "stored",
         JobEvent::Tuned(Reply::Part { .. }) => "part",
         JobEvent::Tuned(Reply::Trained { .. }) => "trained",
+        JobEvent::Tuned(Reply::Checked(_)) => "checked",
     }
 }
 

@@ -5,15 +5,13 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use izar_common::chat::JobEvent;
-use izar_common::tune::Step;
 use izar_kernels::cpu::{memory, pool};
 use izar_kernels::gradients::Pause;
 use izar_models::LAYERS;
 use izar_models::adapter::Base;
-use izar_models::training::{Network, Run};
 use nix::unistd::{Pid, gettid};
 
+use super::task::{Frozen, Outcome, Task, failed};
 use crate::WATCH;
 use crate::executor::guarded;
 use crate::split;
@@ -24,11 +22,8 @@ const KEPT: Duration = Duration::from_secs(60);
 /// How often a paused step checks whether it may go on.
 const LOOK: Duration = Duration::from_millis(10);
 
-/// The run after a step, with the loss; or the event that ends the job.
-pub type Outcome = Result<(Run, f32), JobEvent>;
-
-/// A step, with the flag that aborts it.
-type Work = (Base, Run, Step, Arc<AtomicBool>);
+/// A task, with the flag that aborts it.
+type Work = (Base, Task, Arc<AtomicBool>);
 
 /// A handle to the thread, which takes one step at a time.
 pub struct Trainer {
@@ -55,7 +50,7 @@ impl Trainer {
         }
     }
 
-    pub fn submit(&mut self, base: Base, run: Run, step: Step) {
+    pub fn submit(&mut self, base: Base, task: Task) {
         self.stop.store(false, Relaxed);
         let (steps, _) = self.channels.get_or_insert_with(|| {
             let ((steps, submitted), (say, outcomes)) = (sync_channel(1), sync_channel(1));
@@ -86,7 +81,7 @@ impl Trainer {
             (steps, outcomes)
         });
         steps
-            .send((base, run, step, self.stop.clone()))
+            .send((base, task, self.stop.clone()))
             .expect("the thread catches every panic");
     }
 
@@ -116,64 +111,22 @@ impl Trainer {
 
 fn work(model: &split::Load, pause: &Pause, steps: &Receiver<Work>, say: impl Fn(Outcome)) {
     pool::use_idle_time();
-    let mut network = None;
+    let mut frozen = Frozen::new(model, pause);
     loop {
         match steps.recv_timeout(KEPT) {
-            Ok(work) => {
-                let outcome = guarded(|| train(model, pause, &mut network, work));
+            Ok((base, task, stop)) => {
+                let outcome = guarded(|| frozen.compute(&base, task, &stop));
                 say(outcome.unwrap_or_else(|panic| {
                     Err(failed(format!("training panicked: {panic}"), false))
                 }));
             }
             Err(RecvTimeoutError::Timeout) => {
-                network = None;
+                frozen = Frozen::new(model, pause);
                 memory::keep(0);
             }
             Err(RecvTimeoutError::Disconnected) => return,
         }
     }
-}
-
-fn train(
-    model: &split::Load,
-    pause: &Pause,
-    network: &mut Option<Network>,
-    (base, mut run, step, stop): Work,
-) -> Outcome {
-    let longest = step
-        .examples
-        .iter()
-        .map(|example| example.tokens.len())
-        .max();
-    let (weights, activations) = Network::memory(&base, longest.unwrap_or(0));
-    let gradients = Run::bytes(&base, step.rank as usize) as u64;
-    let needed = activations + gradients + if network.is_some() { 0 } else { weights };
-    let free = free_memory().map(|free| free + memory::kept() as u64);
-    if let Some(free) = free.filter(|free| *free < needed) {
-        let reason = format!(
-            "training needs {} MiB of memory, but the agent has {} MiB free",
-            needed >> 20,
-            free >> 20
-        );
-        return Err(failed(reason, true));
-    }
-    let network = match network {
-        Some(network) => network,
-        None => {
-            let loaded = model
-                .source()
-                .and_then(|source| Network::load(base, &source, pause));
-            network.insert(
-                loaded.map_err(|error| failed(format!("{:#}", anyhow::Error::new(error)), true))?,
-            )
-        }
-    };
-
-    let computed = network.gradient(&run.adapter, &step.examples, &stop);
-    let (loss, gradient) =
-        computed.ok_or_else(|| failed("the step was cancelled".to_owned(), false))?;
-    let is_finite = run.update(&gradient, step.number, step.learning_rate);
-    Ok((run, if is_finite { loss } else { f32::NAN }))
 }
 
 /// How long a thread has run, and whether it wants to run now.
@@ -182,17 +135,4 @@ fn activity(thread: Pid) -> Option<(Duration, bool)> {
     let ran_ns = read("schedstat").ok()?.split(' ').next()?.parse().ok()?;
     let is_runnable = read("stat").ok()?.contains(") R ");
     Some((Duration::from_nanos(ran_ns), is_runnable))
-}
-
-/// The memory that can be used without swapping, in bytes.
-pub fn free_memory() -> Option<u64> {
-    let info = std::fs::read_to_string("/proc/meminfo").ok()?;
-    let line = info
-        .lines()
-        .find_map(|line| line.strip_prefix("MemAvailable:"))?;
-    Some(line.trim_end_matches("kB").trim().parse::<u64>().ok()? << 10)
-}
-
-fn failed(reason: String, retryable: bool) -> JobEvent {
-    JobEvent::Failed { reason, retryable }
 }

@@ -16,7 +16,7 @@ use crate::cpu::small::{View, add_product, dots};
 use crate::cpu::{Layer, pool};
 
 /// Rows whose logits are in memory at once.
-const LOGIT_ROWS: usize = 128;
+pub const LOGIT_ROWS: usize = 128;
 
 /// Called before each large product. It may wait, to leave the processor to others.
 pub type Pause = Arc<dyn Fn() + Send + Sync>;

@@ -1,11 +1,15 @@
 //! `/v1/fine_tuning`: jobs that train adapters, and adapters that come from or go to other places.
 
+mod events;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Router;
 use axum::routing::MethodFilter;
+use izar_common::clock::wall_ms;
 use izar_common::tune::RANK_LIMIT;
+use izar_common::wire::level;
 use izar_gateway::form::Form;
 use izar_gateway::request::{Taken, query};
 use izar_gateway::{Gateway, body};
@@ -14,7 +18,7 @@ use izar_inference::error::Error;
 use izar_inference::items::{Failure, File, Items};
 use izar_inference::models::Models;
 use izar_services::file_tags::FileTags;
-use izar_services::tuning::{BATCH_LIMIT, Job, Log, STEP_LIMIT, Tuning, dataset, plan};
+use izar_services::tuning::{BATCH_LIMIT, Job, Log, STEP_LIMIT, Tuning, dataset, plan, validation};
 use izar_state::access::policy::Operation;
 use izar_state::items::{Class, Item, Kind};
 use serde::Deserialize;
@@ -23,7 +27,7 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::files::{self, TRAINING};
-use super::objects::{self, Answered, EVENT, FILE, JOB, Page, Routes, answer};
+use super::objects::{self, Answered, FILE, JOB, Page, Routes, answer};
 
 /// The rank of an adapter, unless the client decides.
 const RANK: usize = 8;
@@ -44,7 +48,7 @@ struct Creation {
     method: Option<Method>,
     /// The older place of `method.supervised.hyperparameters`.
     hyperparameters: Option<Hyperparameters>,
-    validation_file: Option<IgnoredAny>,
+    validation_file: Option<String>,
     integrations: Option<Vec<IgnoredAny>>,
 }
 
@@ -112,12 +116,6 @@ pub fn routes(router: Router<Gateway>, handles: Arc<Handles>) -> Router<Gateway>
 
 async fn create(handles: Arc<Handles>, taken: Taken) -> Answered {
     let (caller, creation) = (&taken.caller, body::parse::<Creation>(&taken.body)?);
-    if creation.validation_file.is_some() {
-        return Err(Error::unsupported(
-            "validation_file",
-            "test the adapter with requests of your own",
-        ));
-    }
     if creation.integrations.is_some_and(|all| !all.is_empty()) {
         return Err(Error::unsupported(
             "integrations",
@@ -136,21 +134,16 @@ async fn create(handles: Arc<Handles>, taken: Taken) -> Answered {
     objects::check_pairs("metadata", pairs.iter().map(|(key, value)| (key, &**value)))?;
     let served = handles.tuning.base(caller, &creation.model)?;
 
-    let file = objects::find(&handles.items, &taken, FILE, &creation.training_file)?;
-    if handles.items.label::<File>(&file).await?.purpose != TRAINING {
-        return Err(Error::invalid(
-            "training_file",
-            "upload the training file with the purpose fine-tune",
-        ));
+    let (file, examples) = check_file(&handles, &taken, &creation.training_file).await?;
+    let mut validation_file = None;
+    if let Some(id) = &creation.validation_file {
+        // An older leader would run the job without it.
+        handles
+            .items
+            .check_level("validation_file", level::FOURTH)?;
+        let checked = check_file(&handles, &taken, id).await;
+        validation_file = Some(checked.map_err(validation::blame)?.0.id);
     }
-    let mut memory = handles.budget.open(&caller.tenant, &caller.key.id);
-    memory.reserve(file.bytes as usize)?;
-    let content = handles.items.content(&file).await?;
-    let screen = handles.tuning.screen(&caller.project.id).await?;
-    let counted = handles.budget.compute(&caller.key.id, None, move || {
-        dataset::check(&content, screen, memory)
-    });
-    let examples = counted.await?.ok_or(Error::Stopping)??;
 
     let item = handles.items.describe(caller, Kind::Job, vec![file.id]);
     // A small file is repeated until the model has seen 100 examples.
@@ -175,10 +168,31 @@ async fn create(handles: Arc<Handles>, taken: Taken) -> Answered {
         .unwrap_or(1.0) as f32,
         rank: count("rank", given.rank.as_deref(), RANK_LIMIT)?.unwrap_or(RANK) as u32,
         metadata: creation.metadata,
+        validation_file,
     };
     plan::check_size(examples, &job)?;
     handles.tuning.check_queue(caller)?;
     answer(&object(&handles, &handles.items.put(item, &job, &[]).await?).await?)
+}
+
+/// Finds a file of the caller's project, applies the current word list, and counts its examples.
+async fn check_file(handles: &Handles, taken: &Taken, id: &str) -> Result<(Item, usize), Error> {
+    let caller = &taken.caller;
+    let file = objects::find(&handles.items, taken, FILE, id)?;
+    if handles.items.label::<File>(&file).await?.purpose != TRAINING {
+        return Err(Error::invalid(
+            "training_file",
+            "upload the training file with the purpose fine-tune",
+        ));
+    }
+    let mut memory = handles.budget.open(&caller.tenant, &caller.key.id);
+    memory.reserve(file.bytes as usize)?;
+    let content = handles.items.content(&file).await?;
+    let screen = handles.tuning.screen(&caller.project.id).await?;
+    let counted = handles.budget.compute(&caller.key.id, None, move || {
+        dataset::check(&content, screen, memory)
+    });
+    Ok((file, counted.await?.ok_or(Error::Stopping)??))
 }
 
 /// Reads a hyperparameter. `None` means `auto`.
@@ -276,84 +290,8 @@ async fn events(handles: Arc<Handles>, taken: Taken) -> Answered {
     );
     let listed = handles
         .budget
-        .compute(key, Some(memory), move || list_events(&item, &log, &page));
+        .compute(key, Some(memory), move || events::list(&item, &log, &page));
     listed.await?.ok_or(Error::Stopping)?
-}
-
-fn list_events(item: &Item, log: &Log, page: &Page) -> Answered {
-    let mut all = Vec::new();
-    let mut push = |id: String, at: u64, message: String, data: Value| {
-        let kind = if data["train_loss"].is_null() {
-            "message"
-        } else {
-            "metrics"
-        };
-        all.push(json!({
-            "id": format!("{EVENT}{id}"), "object": "fine_tuning.job.event", "created_at": at,
-            "level": "info", "message": message, "type": kind, "data": data,
-        }));
-    };
-    push(
-        "created".into(),
-        objects::created(item),
-        "Created the job".into(),
-        json!({}),
-    );
-    if let Some(screened) = log.screened.as_ref().filter(|found| !found.hits.is_empty()) {
-        let hits: Vec<_> = screened.hits.iter().map(ToString::to_string).collect();
-        let message = format!("The word list found {}", hits.join(", "));
-        push(
-            "screened".into(),
-            objects::created(item),
-            message,
-            json!(screened),
-        );
-    }
-    for (done, (at, loss)) in log.steps.iter().enumerate() {
-        for (_, at, agent) in log.starts.iter().filter(|(first, ..)| *first == done) {
-            let message = match done {
-                0 => format!("Started on agent {agent}"),
-                _ => format!("Resumed from the checkpoint of step {done}, on agent {agent}"),
-            };
-            push(
-                format!("start-{done}"),
-                *at,
-                message,
-                json!({"agent": agent, "step": done}),
-            );
-        }
-        let (step, total) = (done + 1, log.total);
-        let data = json!({"step": step, "total_steps": total, "train_loss": loss});
-        push(
-            step.to_string(),
-            *at,
-            format!("Step {step}/{total}: training loss={loss:.2}"),
-            data,
-        );
-        if step == log.saved {
-            push(
-                format!("saved-{step}"),
-                *at,
-                format!("Saved a checkpoint at step {step}"),
-                json!({"step": step}),
-            );
-        }
-    }
-
-    page.select(all, EVENT, event_position)
-}
-
-/// Orders events by their ids, because that of a cursor may be gone: only the last checkpoint has one.
-fn event_position(id: &str) -> Option<(usize, u8)> {
-    let (step, rank) = match id.split_once('-') {
-        None if id == "created" => ("0", 0),
-        None if id == "screened" => ("0", 1),
-        None => (id, 0),
-        Some(("saved", step)) => (step, 1),
-        Some(("start", step)) => (step, 2),
-        Some(_) => return None,
-    };
-    Some((step.parse().ok()?, rank))
 }
 
 /// Imports PEFT's `adapter_model.safetensors`, with a `lora_alpha` of twice the rank.
@@ -433,11 +371,12 @@ async fn object(handles: &Handles, item: &Item) -> Result<Value, Error> {
     let mut object = json!({
         "id": format!("{JOB}{}", item.id), "object": "fine_tuning.job", "created_at": objects::created(item),
         "model": job.model, "organization_id": item.tenant, "training_file": format!("{FILE}{}", item.owners[0]),
-        "validation_file": null, "result_files": [], "seed": job.seed, "metadata": job.metadata,
+        "validation_file": job.validation_file.map(|id| format!("{FILE}{id}")),
+        "result_files": [], "seed": job.seed, "metadata": job.metadata,
         "hyperparameters": hyperparameters,
         "method": {"type": "supervised", "supervised": {"hyperparameters": hyperparameters}},
         "status": if has_begun { "running" } else { "queued" }, "finished_at": ending.as_ref().map(objects::created),
-        "error": null, "fine_tuned_model": null, "trained_tokens": null,
+        "error": null, "fine_tuned_model": null, "trained_tokens": null, "estimated_finish": null,
     });
     let failed = |code: &str, message: String| {
         (
@@ -446,7 +385,12 @@ async fn object(handles: &Handles, item: &Item) -> Result<Value, Error> {
         )
     };
     let (status, error) = match &ending {
-        None => return Ok(object),
+        None => {
+            // Counted from now, so that it moves on while the job waits.
+            let remaining_s = log(handles, item).await?.remaining_s;
+            object["estimated_finish"] = remaining_s.map(|rest| wall_ms() / 1000 + rest).into();
+            return Ok(object);
+        }
         Some(Item {
             kind: Kind::Adapter { name, training, .. },
             ..

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use izar_common::chat::Job;
+use izar_common::chat::{Job, Task};
 use izar_common::clock::wall_ms;
 use izar_common::health::gpu::Health;
 use izar_common::health::{Report, WorkerReport};
@@ -525,6 +525,13 @@ async fn send(
     }
     if !job.task.images().is_empty() && connection.level() < level::SECOND {
         let reason = format!("agent {} is too old for images; restart it", counted.agent);
+        return JobStream::unreached(counted, reason);
+    }
+    if matches!(&job.task, Task::Tune(order) if connection.level() < order.level()) {
+        let reason = format!(
+            "agent {} is too old for this order; upgrade it",
+            counted.agent
+        );
         return JobStream::unreached(counted, reason);
     }
     let origin = origin.filter(|_| connection.level() >= level::FOURTH);

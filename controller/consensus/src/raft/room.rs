@@ -92,9 +92,7 @@ impl Raft {
         tenant: Option<&TenantId>,
         bytes: usize,
     ) -> Result<Reservation, NoRoom> {
-        let storage = tenant.and_then(|id| self.config.borrow().tenants.get(id)?.storage.clone());
-        let mut disks = vec![Disk::Data];
-        disks.extend(storage.map(Disk::Storage));
+        let disks = self.disks_of(tenant);
         if bytes > SMALL_BYTES {
             self.reports.hurry();
         }
@@ -121,6 +119,14 @@ impl Raft {
             self.reports.hurry();
             tokio::time::sleep(LOOK).await;
         }
+    }
+
+    /// Whether every voter has room for `bytes` that a tenant will store over time. Reserves nothing.
+    pub async fn has_room(&self, tenant: &TenantId, bytes: u64) -> bool {
+        let disks = self.disks_of(Some(tenant));
+        self.refresh(&disks).await;
+        let (_, spares) = self.spares(|disk| disks.contains(disk));
+        check(&spares, |_| bytes).is_ok()
     }
 
     /// How many more bytes of model files each other voter can take, once it has fetched the registered ones. It
@@ -160,6 +166,14 @@ impl Raft {
         self.room.gauge.keep_only(&disks);
         self.refresh(&disks).await;
         self.room.gauge.latest(|_| true)
+    }
+
+    /// The disks that a tenant's data reaches.
+    fn disks_of(&self, tenant: Option<&TenantId>) -> Vec<Disk> {
+        let storage = tenant.and_then(|id| self.config.borrow().tenants.get(id)?.storage.clone());
+        let mut disks = vec![Disk::Data];
+        disks.extend(storage.map(Disk::Storage));
+        disks
     }
 
     /// The number of voters, and the measurements of those that can be reached.

@@ -54,6 +54,16 @@ impl Plan {
         (self.examples.len() as u64, self.tokens)
     }
 
+    /// All examples, in the order of their file.
+    pub fn all(&self) -> &[Example] {
+        &self.examples
+    }
+
+    /// How many epochs are complete after this many steps. A step can reach into the next epoch.
+    pub fn epochs_after(&self, steps: usize) -> usize {
+        (steps * self.batch / self.examples.len()).min(self.epochs)
+    }
+
     /// Those of a step, from 0. This shuffles all examples if the step begins an epoch.
     pub fn examples(&mut self, step: usize) -> Vec<Example> {
         let count = self.examples.len();
@@ -114,6 +124,7 @@ mod tests {
             multiplier: 1.0,
             rank: 1,
             metadata: None,
+            validation_file: None,
         }
     }
 
