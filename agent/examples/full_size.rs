@@ -11,8 +11,11 @@ use izar_agent::bench::drive::{Drive, Ends};
 use izar_agent::bench::local::Local;
 use izar_common::chat::{Class, JobEvent, Token};
 use izar_common::wire::agent::{Device, EngineOptions};
+use izar_formats::model::weights::Source;
 use izar_kernels::startup::{self, Event};
 use izar_kernels::{TOKENS, cuda, dry_run, ledger};
+use izar_models::adapter::Base;
+use izar_models::training;
 use serde_json::{Value, json};
 
 /// How often a short piece of work is repeated, for its median time.
@@ -21,6 +24,9 @@ const ROUNDS: usize = 11;
 const ANSWER_TOKENS: usize = 256;
 /// Two whole chunks.
 const PROMPT_TOKENS: usize = 4096;
+/// The usual rank, and enough adapters of it to exceed a card's budget.
+const ADAPTER_RANK: usize = 16;
+const ADAPTERS: usize = 3;
 
 struct Run {
     model: Local,
@@ -68,6 +74,9 @@ fn run() -> Result<()> {
         run.short_prompts(2048)?;
         run.largest_batch()?;
         run.longest_context()?;
+        if run.model.config.takes_adapters() {
+            run.adapters(&Base::of(&Source::open(Path::new(folder))?)?)?;
+        }
     }
     cuda::save_kernels();
     Ok(())
@@ -113,6 +122,19 @@ impl Run {
         self.end(answers)?;
         self.answer(Class::default(), &prompt, 2)?;
         self.report(&format!("a context of {context} tokens"))
+    }
+
+    /// Each adapter computes whole chunks. Its steps have larger tensors, because they cannot fuse the gate.
+    fn adapters(&mut self, base: &Base) -> Result<()> {
+        let adapter = training::Run::new(base, ADAPTER_RANK).adapter;
+        let file = adapter.to_bytes();
+        drop(adapter);
+        for _ in 0..ADAPTERS {
+            self.drive.adapt(&file)?;
+            let prompt = self.prompt(PROMPT_TOKENS);
+            self.answer(Class::default(), &prompt, 2)?;
+        }
+        self.report("adapters")
     }
 
     /// Returns their jobs once each has a token.

@@ -3,8 +3,9 @@
     tests/gpu/run full_size
     tests/gpu/simulate target/gpu/bin/python tests/gpu/full_size.py [--against PROGRAM] [DEPLOYMENT...]
 
-A worker's engine starts, computes prompts, fills its batch and reaches its longest context. It fails unless every
-card always has 1 GiB free, and the weights, the cache and the memory in use are within 5 % of `izar models plan`.
+A worker's engine starts, computes prompts, fills its batch and reaches its longest context. A dense model then serves
+adapters. It fails unless every card always has 1 GiB free, less the adapters' budget, and the weights, the cache and
+the memory in use are within 5 % of `izar models plan`.
 
 The counts are the first card's, for each step. `host` is the CPU time of the whole process without the simulator's,
 so it is the work for all cards together, which a server with enough cores does side by side. It leaves out the real
@@ -150,6 +151,7 @@ class Deployment:
 DEPLOYMENTS = {
     "32B-on-1": Deployment(QWEN_32B, 1),
     "32B-on-2": Deployment(QWEN_32B, 2, max_batch=256),
+    "70B-on-1": Deployment(LLAMA_70B, 1, "int4"),
     "70B-on-4": Deployment(LLAMA_70B, 4),
     "70B-on-4-costly-graphs": Deployment(LLAMA_70B, 4, has_costly_graphs=True),
     "V4-Flash-on-4": Deployment(V4_FLASH, 4),
@@ -203,7 +205,8 @@ def judge(deployment: Deployment, last: Line, planned: Line) -> bool:
     agrees = all(abs(ratio - 1) <= TOLERANCE for ratio in ratios.values())
     print(f"  least free: {free / GIB:.2f} GiB; cache: {sizes['cache_tokens']} tokens; grid: {last['tallest_grid']}")
     print("  against the plan:", ", ".join(f"{name} {ratio:.3f}" for name, ratio in ratios.items()))
-    return bool(free >= GIB) and agrees != deployment.has_costly_graphs
+    budget = planned["adapter_bytes"] if last["name"] == "adapters" else 0
+    return bool(free + budget >= GIB) and agrees != deployment.has_costly_graphs
 
 
 def show(lines: list[Line]) -> None:

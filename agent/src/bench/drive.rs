@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use izar_common::chat::{Class, Inputs, Job, JobEvent, Sampling, Task, Token};
 use izar_common::health::Load;
-use izar_common::id::{DeploymentId, Hash, TurnId};
+use izar_common::id::{DeploymentId, Hash, ItemId, TurnId};
+use izar_common::tune::{Content, Order, PART_BYTES, Reply};
 use izar_common::wire::agent::EngineOptions;
 use izar_engine::registry;
 use izar_engine::{Engine, Events, State};
@@ -40,6 +41,7 @@ pub struct Drive {
     jobs: u64,
     /// For all jobs.
     pub top_p: f32,
+    adapter: Option<ItemId>,
 }
 
 impl Drive {
@@ -62,6 +64,7 @@ impl Drive {
             woken,
             jobs: 0,
             top_p: 1.0,
+            adapter: None,
         };
         while *drive.engine.state() != State::Ready {
             drive.wait(LOAD_STALL).context("wait for the model")?;
@@ -102,7 +105,29 @@ impl Drive {
             ignore_eos: ends == Ends::Ignored,
             ..Sampling::default()
         };
-        self.give(class, Task::Answer, prompt.to_vec(), sampling)
+        let task = Task::answer(self.adapter, Vec::new());
+        self.give(class, task, prompt.to_vec(), sampling)
+    }
+
+    /// Gives an idle engine the file of an adapter, which all later answers use.
+    pub fn adapt(&mut self, file: &[u8]) -> anyhow::Result<()> {
+        let name = ItemId(TurnId(self.jobs.into()));
+        for (index, part) in file.chunks(PART_BYTES).enumerate() {
+            let task = Task::Tune(Order::Put {
+                name,
+                content: Content::Adapter,
+                offset: (index * PART_BYTES) as u32,
+                total: file.len() as u32,
+                bytes: part.to_vec(),
+            });
+            self.give(Class::default(), task, Vec::new(), Sampling::default());
+            let events = self.events()?;
+            if !matches!(events[..], [(_, JobEvent::Tuned(Reply::Stored { .. }))]) {
+                bail!("the engine has not stored the adapter: {events:?}");
+            }
+        }
+        self.adapter = Some(name);
+        Ok(())
     }
 
     /// Submits a job for the embeddings of these inputs, and returns its number.
