@@ -1,12 +1,15 @@
 //! A client of the API for applications, for the commands that act as a project: `izar knowledge` and
 //! `izar tune`. They use an API key, so that administrators need no access to a tenant's records.
 
+use std::io;
+use std::iter::once;
 use std::path::Path;
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, StreamBody};
 use hyper::Method;
+use hyper::body::{Frame, Incoming};
 use izar_client::http::Endpoint;
 use serde_json::Value;
 
@@ -61,7 +64,13 @@ impl Api {
     }
 
     pub async fn download(&self, path: &str) -> anyhow::Result<Bytes> {
-        self.send(Method::GET, path, JSON, &[], Vec::new()).await
+        collect(self.stream(path).await?).await
+    }
+
+    /// Begins a download that need not fit into memory.
+    pub async fn stream(&self, path: &str) -> anyhow::Result<Incoming> {
+        self.send(Method::GET, path, JSON, &[], izar_http::body(Vec::new()))
+            .await
     }
 
     pub async fn post(&self, path: &str, body: &Value) -> anyhow::Result<Value> {
@@ -75,19 +84,15 @@ impl Api {
         path: &str,
         body: &Value,
     ) -> anyhow::Result<Value> {
-        parse(
-            &self
-                .send(Method::POST, path, JSON, headers, body.to_string().into())
-                .await?,
-        )
+        let body = izar_http::body(body.to_string().into());
+        let answer = self.send(Method::POST, path, JSON, headers, body).await?;
+        parse(&collect(answer).await?)
     }
 
     pub async fn delete(&self, path: &str) -> anyhow::Result<Value> {
-        parse(
-            &self
-                .send(Method::DELETE, path, JSON, &[], Vec::new())
-                .await?,
-        )
+        let body = izar_http::body(Vec::new());
+        let answer = self.send(Method::DELETE, path, JSON, &[], body).await?;
+        parse(&collect(answer).await?)
     }
 
     /// Reads all pages of a list.
@@ -128,6 +133,20 @@ impl Api {
         name: &str,
         file: &[u8],
     ) -> anyhow::Result<Value> {
+        let whole = once(Ok(Bytes::copy_from_slice(file)));
+        self.form_of_parts(path, fields, name, file.len(), whole)
+            .await
+    }
+
+    /// Like `form`, for a file of `bytes` whose parts are read while it is sent.
+    pub async fn form_of_parts(
+        &self,
+        path: &str,
+        fields: &[(&str, &str)],
+        name: &str,
+        bytes: usize,
+        parts: impl Iterator<Item = io::Result<Bytes>> + Send + 'static,
+    ) -> anyhow::Result<Value> {
         let boundary = format!("{:032x}", rand::random::<u128>());
         let part = |field: &str| {
             format!("--{boundary}\r\nContent-Disposition: form-data; name=\"{field}\"")
@@ -141,23 +160,13 @@ impl Api {
             part("file"),
             name.replace(['"', '\\', '\r', '\n'], "_")
         );
-        let body = [
-            head.as_bytes(),
-            file,
-            format!("\r\n--{boundary}--\r\n").as_bytes(),
-        ]
-        .concat();
-        parse(
-            &self
-                .send(
-                    Method::POST,
-                    path,
-                    &format!("multipart/form-data; boundary={boundary}"),
-                    &[],
-                    body,
-                )
-                .await?,
-        )
+        let tail = format!("\r\n--{boundary}--\r\n");
+        let length = (head.len() + bytes + tail.len()).to_string();
+        let headers = [("content-length", length.as_str())];
+        let kind = format!("multipart/form-data; boundary={boundary}");
+        let body = enclose(head, parts, tail);
+        let answer = self.send(Method::POST, path, &kind, &headers, body).await?;
+        parse(&collect(answer).await?)
     }
 
     /// Uses the first endpoint that accepts a connection.
@@ -167,8 +176,8 @@ impl Api {
         path: &str,
         kind: &str,
         headers: &[(&str, &str)],
-        body: Vec<u8>,
-    ) -> anyhow::Result<Bytes> {
+        body: izar_http::Body,
+    ) -> anyhow::Result<Incoming> {
         let (last, others) = self.endpoints.split_last().expect("there is an endpoint");
         let mut chosen = last;
         for endpoint in others {
@@ -183,16 +192,12 @@ impl Api {
         let response = upload
             .as_ref()
             .unwrap_or(chosen)
-            .send_as(&headers, method, path, Some(&self.key), body)
+            .send_body(&headers, method, path, Some(&self.key), body)
             .await?;
         let status = response.status().as_u16();
-        let body = response
-            .into_body()
-            .collect()
-            .await
-            .context("read the answer")?
-            .to_bytes();
+        let body = response.into_body();
         if status >= 300 {
+            let body = collect(body).await?;
             let answer = parse(&body).unwrap_or_default();
             bail!(Refused {
                 status,
@@ -206,6 +211,23 @@ impl Api {
 }
 
 const JSON: &str = "application/json";
+
+fn enclose(
+    head: String,
+    parts: impl Iterator<Item = io::Result<Bytes>> + Send + 'static,
+    tail: String,
+) -> izar_http::Body {
+    let [head, tail] = [head, tail].map(|text| once(io::Result::Ok(Bytes::from(text))));
+    let frames = head
+        .chain(parts)
+        .chain(tail)
+        .map(|part| part.map(Frame::data));
+    izar_http::Body::new(StreamBody::new(futures_util::stream::iter(frames)))
+}
+
+async fn collect(body: Incoming) -> anyhow::Result<Bytes> {
+    Ok(body.collect().await.context("read the answer")?.to_bytes())
+}
 
 fn parse(body: &[u8]) -> anyhow::Result<Value> {
     serde_json::from_slice(body).context("parse the answer")

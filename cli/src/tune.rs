@@ -4,19 +4,18 @@
 mod follow;
 mod merge;
 mod peft;
+mod transfer;
 
 use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use izar_formats::adapter::Adapter;
 use serde_json::{Value, json};
 
 use crate::api::{Api, Refused, table, text};
 use crate::chat::Access;
 use crate::{erase, show};
 use follow::follow;
-use peft::Folder;
 
 const JOBS: &str = "/v1/fine_tuning/jobs";
 
@@ -165,18 +164,7 @@ pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()>
             show::print(as_json, &deleted, |_| format!("removed {adapter}\n"))
         }
         Command::Export { adapter, folder } => {
-            let api = api()?;
-            let content = api
-                .download(&format!("/v1/fine_tuning/adapters/{adapter}/content"))
-                .await?;
-            let model = api.get(&format!("/v1/models/{adapter}")).await?;
-            let (base, examples) = (text(&model["parent"]), model["examples"].as_u64());
-            Folder {
-                adapter: Adapter::from_bytes(content.into())?,
-                base,
-                examples,
-            }
-            .write(&folder, Value::Null)?;
+            let model = transfer::export(&api()?, &adapter, &folder).await?;
             show::print(as_json, &model, |_| format!("wrote {}\n", folder.display()))
         }
         Command::Import {
@@ -184,29 +172,11 @@ pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()>
             model,
             suffix,
         } => {
-            let content = Folder::read(&folder)?.adapter.to_bytes();
-            let fields = [
-                ("model", &*model),
-                ("suffix", suffix.as_deref().unwrap_or_default()),
-            ];
-            let imported = api()?
-                .form("/v1/fine_tuning/adapters", &fields, peft::WEIGHTS, &content)
-                .await
-                .map_err(|error| explain_size(error, content.len()))?;
+            let suffix = suffix.unwrap_or_default();
+            let imported = transfer::import(&api()?, &folder, &model, &suffix).await?;
             show::print(as_json, &imported, |model| ready(&model["id"]))
         }
         Command::Merge(options) => merge::run(&options, as_json),
-    }
-}
-
-/// Names the setting that lets an adapter in, if it was too large.
-fn explain_size(error: anyhow::Error, bytes: usize) -> anyhow::Error {
-    match error.downcast_ref() {
-        Some(Refused { status: 413, .. }) => error.context(format!(
-            "the adapter has {} MiB as f32; it may have a tenth of the controllers' limits.memory_bytes, up to 1 GiB, and must pass any proxy",
-            bytes.div_ceil(1 << 20)
-        )),
-        _ => error,
     }
 }
 

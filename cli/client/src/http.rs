@@ -113,6 +113,19 @@ impl Endpoint {
         key: Option<&str>,
         body: Vec<u8>,
     ) -> anyhow::Result<Response<Incoming>> {
+        self.send_body(headers, method, path, key, izar_http::body(body))
+            .await
+    }
+
+    /// Like `send_as`, with a body that need not be in memory.
+    pub async fn send_body(
+        &self,
+        headers: &[(&str, &str)],
+        method: Method,
+        path: &str,
+        key: Option<&str>,
+        body: izar_http::Body,
+    ) -> anyhow::Result<Response<Incoming>> {
         let mut request = self.request(path).method(method);
         if let Some(key) = key {
             request = request.header("authorization", format!("Bearer {key}"));
@@ -120,9 +133,7 @@ impl Endpoint {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let request = request
-            .body(izar_http::body(body))
-            .context("build the request")?;
+        let request = request.body(body).context("build the request")?;
         let client = Client::unpooled(self.connector.clone());
         client.send(request).await.map_err(|error| match error {
             Error::Exchange { .. } => {

@@ -3,16 +3,19 @@
 //! An adapted layer computes `W x + SCALE * B A x`. Source: Hu et al. 2021.
 
 pub mod arriving;
+pub mod converted;
+pub mod settings;
 
 use std::collections::BTreeMap;
 
 use half::{bf16, f16};
 use izar_common::blob;
 use izar_common::id::Hash;
-use izar_common::tune::RANK_LIMIT;
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::json;
 
-use crate::safetensors::{self, Dtype, File, Tensor};
+use crate::safetensors::{self, Dtype, Tensor};
+use arriving::Arriving;
 
 /// PEFT's `lora_alpha / r`. An adapter with another factor is converted when it is imported.
 pub const SCALE: f32 = 2.0;
@@ -27,9 +30,6 @@ const B: &str = ".lora_B.weight";
 
 /// The key of [`Adapter::base`] in the file's metadata.
 const BASE: &str = "izar_base";
-
-/// Memory for each byte of a header while it is a tree of JSON values. `{"":0},` takes a node of a map.
-const HEADER_COPIES: usize = 128;
 
 /// The matrices that adapt a model.
 #[derive(Debug, Clone, PartialEq)]
@@ -54,49 +54,27 @@ pub struct Pair {
 /// Why a file is not a usable adapter.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("the adapter is not a safetensors file: {0}")]
+    #[error("the adapter's file is not usable: {0}")]
     File(safetensors::Error),
     #[error("the adapter's tensor `{name:.200}` {reason}")]
     Tensor { name: String, reason: &'static str },
     #[error("the adapter has no tensors")]
     Empty,
+    #[error(
+        "the adapter has {mib} MiB as f32, and the limit is 1024; train with a lower rank, or merge it into its base model"
+    )]
+    Large { mib: usize },
+    #[error("adapter_config.json: {0}")]
+    Settings(String),
+    #[error("cannot read the adapter: {0}")]
+    Read(std::io::Error),
 }
 
 impl Adapter {
     pub fn from_bytes(bytes: Vec<u8>) -> Result<Self, Error> {
-        Self::read(bytes, |_| Ok(()))
-    }
-
-    /// Like [`Self::from_bytes`], but asks `reserve` before it takes memory. Together with the size of
-    /// `bytes`, the amounts also cover the result of [`Self::to_bytes`].
-    pub fn read<E: From<Error>>(
-        bytes: Vec<u8>,
-        mut reserve: impl FnMut(usize) -> Result<(), E>,
-    ) -> Result<Self, E> {
-        let header = header_of(&bytes).unwrap_or_default();
-        reserve(HEADER_COPIES * header.len())?;
-        let base = base_of(header);
-        let file = File::from_bytes(bytes).map_err(Error::File)?;
-
-        // Beside the weights, there is first the file and a copy of one tensor, and later the new file.
-        let sizes = || file.tensors().map(|tensor| tensor.bytes);
-        let weights: u64 = file.tensors().map(|tensor| 4 * tensor.elements()).sum();
-        let widening = weights.saturating_sub(sizes().sum());
-        reserve((weights + sizes().fold(widening, u64::max)) as usize)?;
-
-        let mut pairs = BTreeMap::new();
-        for tensor in file.tensors() {
-            let name = tensor.name.strip_prefix(PREFIX).unwrap_or_default();
-            let Some(layer) = name.strip_suffix(A).or_else(|| name.strip_suffix(B)) else {
-                return Err(bad(&tensor.name, "is not a matrix of plain LoRA").into());
-            };
-            if !pairs.contains_key(layer) {
-                pairs.insert(layer.to_owned(), Pair::read(&file, layer)?);
-            }
-        }
-        if pairs.is_empty() {
-            return Err(Error::Empty.into());
-        }
+        let mut file = Arriving::new(&bytes, bytes.len())?;
+        let pairs = file.push(&bytes)?.into_iter().collect();
+        let base = file.base;
         Ok(Self { base, pairs })
     }
 
@@ -112,26 +90,9 @@ impl Adapter {
 
     /// What its file has before the [`Self::matrices`].
     pub fn header(&self) -> Vec<u8> {
-        let mut header = json!({"__metadata__": {"format": "pt"}});
-        if let Some(base) = self.base {
-            header["__metadata__"][BASE] = base.to_string().into();
-        }
-        let mut end = 0;
-        for (layer, pair) in &self.pairs {
-            let matrices = [
-                (A, [pair.rank, pair.inputs()], &pair.a),
-                (B, [pair.outputs(), pair.rank], &pair.b),
-            ];
-            for (ending, shape, values) in matrices {
-                let begin = end;
-                end += size_of_val(&values[..]);
-                header[format!("{PREFIX}{layer}{ending}")] =
-                    json!({"dtype": "F32", "shape": shape, "data_offsets": [begin, end]});
-            }
-        }
-        let mut header = header.to_string().into_bytes();
-        header.resize(header.len().next_multiple_of(8), b' ');
-        [&(header.len() as u64).to_le_bytes()[..], &header].concat()
+        let shapes = |pair: &Pair| [[pair.rank, pair.inputs()], [pair.outputs(), pair.rank]];
+        let layers = self.pairs.iter();
+        header(self.base, layers.map(|(name, pair)| (name, shapes(pair))))
     }
 
     /// All matrices, in the order of its file.
@@ -181,25 +142,29 @@ impl Pair {
     pub fn outputs(&self) -> usize {
         self.b.len() / self.rank
     }
-
-    fn read(file: &File, layer: &str) -> Result<Self, Error> {
-        let ([rank, _], a) = matrix(file, &format!("{PREFIX}{layer}{A}"))?;
-        let name = format!("{PREFIX}{layer}{B}");
-        let ([_, columns], b) = matrix(file, &name)?;
-        if columns != rank || rank > RANK_LIMIT {
-            return Err(bad(&name, "must have the rank of its A, at most 128"));
-        }
-        Ok(Self { rank, a, b })
-    }
 }
 
-fn matrix(file: &File, name: &str) -> Result<([usize; 2], Vec<f32>), Error> {
-    let tensor = file.tensor(name).ok_or_else(|| bad(name, "is missing"))?;
-    let [rows @ (1..), columns @ (1..)] = tensor.shape[..] else {
-        return Err(bad(name, "is not a matrix"));
-    };
-    let data = file.data(name).map_err(Error::File)?;
-    Ok(([rows as usize, columns as usize], numbers(tensor, &data)?))
+/// The header of a file that has the A and the B of each layer with these shapes, as f32.
+fn header<'a>(
+    base: Option<Hash>,
+    layers: impl Iterator<Item = (&'a String, [[usize; 2]; 2])>,
+) -> Vec<u8> {
+    let mut header = json!({"__metadata__": {"format": "pt"}});
+    if let Some(base) = base {
+        header["__metadata__"][BASE] = base.to_string().into();
+    }
+    let mut end = 0;
+    for (layer, [a, b]) in layers {
+        for (ending, shape) in [(A, a), (B, b)] {
+            let begin = end;
+            end += 4 * shape[0] * shape[1];
+            header[format!("{PREFIX}{layer}{ending}")] =
+                json!({"dtype": "F32", "shape": shape, "data_offsets": [begin, end]});
+        }
+    }
+    let mut header = header.to_string().into_bytes();
+    header.resize(header.len().next_multiple_of(8), b' ');
+    [&(header.len() as u64).to_le_bytes()[..], &header].concat()
 }
 
 fn numbers(tensor: &Tensor, data: &[u8]) -> Result<Vec<f32>, Error> {
@@ -223,8 +188,18 @@ fn header_of(bytes: &[u8]) -> Option<&[u8]> {
 }
 
 fn base_of(header: &[u8]) -> Option<Hash> {
-    let header: Value = serde_json::from_slice(header).ok()?;
-    header["__metadata__"][BASE].as_str()?.parse().ok()
+    // A tree of JSON values could take a hundred times the header's size.
+    #[derive(Deserialize)]
+    struct Header {
+        #[serde(rename = "__metadata__")]
+        metadata: Metadata,
+    }
+    #[derive(Deserialize)]
+    struct Metadata {
+        izar_base: String,
+    }
+    let header: Header = serde_json::from_slice(header).ok()?;
+    header.metadata.izar_base.parse().ok()
 }
 
 fn bad(name: &str, reason: &'static str) -> Error {

@@ -10,6 +10,7 @@ mod checkpoint;
 pub(crate) mod header;
 
 use std::collections::HashMap;
+use std::ops::Range;
 
 use izar_common::seal::DataKey;
 
@@ -52,7 +53,10 @@ impl File {
         Ok(Self::new(source, tensors))
     }
     /// Like [`File::open`], for a file that `torch.save` has written.
-    fn open_pytorch(path: impl Into<Location>, key: Option<&DataKey>) -> Result<Self, Error> {
+    pub(crate) fn open_pytorch(
+        path: impl Into<Location>,
+        key: Option<&DataKey>,
+    ) -> Result<Self, Error> {
         let (source, length) = Source::open(path, key).map_err(Error::Read)?;
         let tensors = pytorch::read(&source, length).map_err(Error::Pytorch)?;
         Ok(Self::new(source, tensors))
@@ -90,6 +94,16 @@ impl File {
         self.extent(tensor)
             .row(0, tensor.bytes)
             .map_err(Error::Read)
+    }
+
+    /// Reads the bytes of some elements of a tensor, each of which must have whole bytes.
+    pub(crate) fn elements(&self, tensor: &Tensor, range: Range<u64>) -> std::io::Result<Vec<u8>> {
+        let size = tensor.dtype.bits() / 8;
+        let Extent { source, offset } = self.extent(tensor);
+        source.read(
+            offset + size * range.start,
+            size * (range.end - range.start),
+        )
     }
 
     fn extent(&self, tensor: &Tensor) -> Extent {

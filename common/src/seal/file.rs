@@ -32,6 +32,15 @@ pub struct SealedFile {
     pub bytes: u64,
 }
 
+/// Seals a file whose length is not known in advance.
+pub struct Sealer<W> {
+    out: W,
+    key: aead::LessSafeKey,
+    /// Held back until it is known whether it is the last.
+    chunk: Vec<u8>,
+    number: u64,
+}
+
 /// Seals exactly `bytes` bytes of `plain`.
 pub fn seal(
     key: &DataKey,
@@ -39,22 +48,58 @@ pub fn seal(
     bytes: u64,
     out: &mut impl Write,
 ) -> io::Result<()> {
-    let header = [&MAGIC[..], &random::<16>()].concat();
-    out.write_all(&header)?;
-    let (key, last) = (key.cipher().stream_key(PURPOSE, &header), last_chunk(bytes));
-    let mut chunk = Vec::new();
+    let mut sealer = Sealer::new(key, out)?;
+    let last = last_chunk(bytes);
     for number in 0..=last {
-        chunk.resize(CHUNK_BYTES.min(bytes - number * CHUNK_BYTES) as usize, 0);
-        plain.read_exact(&mut chunk)?;
-        key.seal_in_place_append_tag(
-            nonce(number, number == last),
-            aead::Aad::empty(),
-            &mut chunk,
-        )
-        .expect("a chunk is shorter than AES-GCM's 64 GiB");
-        out.write_all(&chunk)?;
+        let length = CHUNK_BYTES.min(bytes - number * CHUNK_BYTES);
+        sealer.chunk.resize(length as usize, 0);
+        plain.read_exact(&mut sealer.chunk)?;
+        sealer.write_chunk(number == last)?;
     }
     Ok(())
+}
+
+impl<W: Write> Sealer<W> {
+    pub fn new(key: &DataKey, mut out: W) -> io::Result<Self> {
+        let header = [&MAGIC[..], &random::<16>()].concat();
+        out.write_all(&header)?;
+        Ok(Self {
+            out,
+            key: key.cipher().stream_key(PURPOSE, &header),
+            chunk: Vec::new(),
+            number: 0,
+        })
+    }
+
+    /// Appends to the content. After an error, the file is lost.
+    pub fn write(&mut self, mut plain: &[u8]) -> io::Result<()> {
+        loop {
+            let room = (CHUNK_BYTES as usize).saturating_sub(self.chunk.len());
+            let (fitting, rest) = plain.split_at(room.min(plain.len()));
+            self.chunk.extend_from_slice(fitting);
+            if rest.is_empty() {
+                return Ok(());
+            }
+            self.write_chunk(false)?;
+            self.chunk.clear();
+            plain = rest;
+        }
+    }
+
+    /// Writes the last chunk, without which the file cannot be opened.
+    pub fn finish(mut self) -> io::Result<W> {
+        self.write_chunk(true)?;
+        Ok(self.out)
+    }
+
+    fn write_chunk(&mut self, is_last: bool) -> io::Result<()> {
+        let nonce = nonce(self.number, is_last);
+        self.number += 1;
+        self.key
+            .seal_in_place_append_tag(nonce, aead::Aad::empty(), &mut self.chunk)
+            .expect("a chunk is shorter than AES-GCM's 64 GiB");
+        self.out.write_all(&self.chunk)
+    }
 }
 
 impl SealedFile {
@@ -134,6 +179,20 @@ mod tests {
         let mut file = tempfile::tempfile()?;
         file.write_all(sealed)?;
         SealedFile::open(file, key)
+    }
+
+    #[test]
+    fn a_file_of_unknown_length_is_sealed_piece_by_piece() {
+        let key = DataKey::generate();
+        for bytes in [0, 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES] {
+            let plain: Vec<u8> = (0..bytes).map(|at| (at % 251) as u8).collect();
+            let mut sealer = Sealer::new(&key, tempfile::tempfile().unwrap()).unwrap();
+            for piece in plain.chunks(40_000) {
+                sealer.write(piece).unwrap();
+            }
+            let file = SealedFile::open(sealer.finish().unwrap(), &key).unwrap();
+            assert_eq!(file.read(0, file.bytes).unwrap(), plain);
+        }
     }
 
     #[test]

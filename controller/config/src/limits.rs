@@ -39,7 +39,7 @@ pub struct Limits {
     pub image_body_bytes: usize,
     /// The same for the upload of a file or a recording, which may take ten minutes. An upload counts
     /// three times its size against `memory_bytes`. Default 67108864.
-    /// An adapter may have a tenth of `memory_bytes` if that is more.
+    /// It does not apply to adapters, which are streamed and may have 1 GiB.
     pub upload_bytes: usize,
     /// Milliseconds for the whole body of a request to arrive; a slower one gets status 408.
     /// Default 30000.
@@ -190,13 +190,12 @@ impl Limits {
         }
     }
 
-    /// The limits for a body whose file may be an adapter.
+    /// The limits for a form with an adapter. In an hour, the largest one arrives at 2.4 Mbit/s.
     pub fn of_adapters(&self) -> Self {
-        // A key gets a third of the budget, and a body counts three times. So a tenth just fits.
-        let adapter_bytes = (self.memory_bytes / 10).min(izar_common::tune::BYTE_LIMIT);
         Self {
-            body_bytes: self.upload_bytes.max(adapter_bytes),
-            ..self.of_uploads()
+            body_bytes: izar_common::tune::BYTE_LIMIT,
+            body_ms: self.body_ms.max(3_600_000),
+            ..self.clone()
         }
     }
 

@@ -1,5 +1,7 @@
 //! Reads the body of a request, with limits for its size and time, and parses it.
 
+mod unread;
+
 use std::time::Duration;
 
 use axum::body::Body;
@@ -17,6 +19,7 @@ use serde_ignored::Path;
 use tokio::time::Instant;
 
 use crate::surrogate;
+pub use unread::Unread;
 
 /// Initial capacity for a body of several pieces, whatever length its head announces.
 const FIRST_BYTES: usize = 16 << 10;
@@ -38,14 +41,25 @@ pub async fn read(
     mut charge: Charge,
     pace: Pace<'_>,
 ) -> Result<Bytes, Error> {
-    // If the head already announces too many bytes, none of them is read.
-    if body.size_hint().lower() > limits.body_bytes as u64 {
-        return Err(Error::LargeBody {
-            limit: limits.body_bytes,
-        });
-    }
+    check_announced(body, limits)?;
     let bytes = collect(body, limits, &mut charge, pace).await?;
     Ok(charged(bytes, charge))
+}
+
+/// If the head already announces too many bytes, none of them is read.
+fn check_announced(body: &Body, limits: &Limits) -> Result<(), Error> {
+    let limit = limits.body_bytes;
+    if body.size_hint().lower() > limit as u64 {
+        return Err(Error::LargeBody { limit });
+    }
+    Ok(())
+}
+
+fn cut_off() -> Error {
+    Error::Invalid {
+        field: None,
+        message: "the connection closed before the end of the body".into(),
+    }
 }
 
 /// How long a body may have taken when this many bytes have arrived.
@@ -73,10 +87,7 @@ async fn collect(
             });
         };
         let Some(frame) = frame else { break };
-        let frame = frame.map_err(|_| Error::Invalid {
-            field: None,
-            message: "the connection closed before the end of the body".into(),
-        })?;
+        let frame = frame.map_err(|_| cut_off())?;
         let Ok(data) = frame.into_data() else {
             continue;
         };

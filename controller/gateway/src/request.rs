@@ -111,6 +111,7 @@ async fn receive(
         caller,
         body,
         permit,
+        ..
     } = taken;
     let (gateway, headers) = (&gateway, &head.headers);
     let dialect = dialect.variant(headers).unwrap_or(dialect);

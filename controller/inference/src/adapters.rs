@@ -1,16 +1,18 @@
 //! Gives orders about adapters to one worker, which keeps them in memory between the orders.
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use izar_cluster::agents::{AgentLost, Agents, Seat, Watch};
 use izar_common::chat::{Class, Job, JobEvent, Sampling, Task};
 use izar_common::clock::wall_ms;
-use izar_common::id::{Hash, ItemId, TurnId, WorkerId};
+use izar_common::id::{Hash, ItemId, NodeId, TurnId, WorkerId};
 use izar_common::tune::{Content, Order, Reply};
 use izar_common::wire::faults::Fingerprint;
 use izar_consensus::raft::Raft;
 use izar_state::items::{Item, PART_BYTES};
+use tokio::sync::OnceCell;
 
 use crate::error::Error;
 use crate::items::{self, Items};
@@ -29,7 +31,15 @@ pub struct Adapters {
     pub(crate) raft: Raft,
     pub(crate) agents: Agents,
     pub(crate) items: Arc<Items>,
+    /// At most one for each running request or job.
+    pub(crate) transfers: Mutex<HashMap<Destination, Weak<Transfer>>>,
 }
+
+/// A worker, and its name for what it is sent.
+type Destination = (NodeId, WorkerId, ItemId);
+
+/// The result of sending an item. If its sender is cancelled, one of those who wait takes over.
+type Transfer = OnceCell<Result<(), Error>>;
 
 /// A series of orders to the same worker.
 pub struct Visit<'a> {
@@ -53,6 +63,18 @@ impl Adapters {
         old.flat_map(|view| view.workers())
             .map(|report| report.worker.clone())
             .collect()
+    }
+
+    /// Joins the running transfer to a destination, or adds one.
+    fn transfer(&self, to: Destination) -> Arc<Transfer> {
+        let mut all = self
+            .transfers
+            .lock()
+            .expect("no code panics while it holds this lock");
+        all.retain(|_, one| one.upgrade().is_some_and(|one| !one.initialized()));
+        let transfer = all.get(&to).and_then(Weak::upgrade).unwrap_or_default();
+        all.insert(to, Arc::downgrade(&transfer));
+        transfer
     }
 }
 
@@ -132,13 +154,23 @@ impl<'a> Visit<'a> {
         }
     }
 
-    /// Sends a stored adapter or checkpoint, which the worker will know as `name`.
+    /// Sends a stored adapter or checkpoint, which the worker will know as `name`. Requests that need it
+    /// there at the same time share one transfer.
     pub async fn supply(
         &mut self,
         name: ItemId,
         content: Content,
         item: &Item,
     ) -> Result<(), Error> {
+        let transfer = match self.seat.clone() {
+            Some(seat) => self.adapters.transfer((seat.agent, seat.worker, name)),
+            None => Arc::default(),
+        };
+        let sending = Box::pin(self.send(name, content, item));
+        transfer.get_or_init(|| sending).await.clone()
+    }
+
+    async fn send(&mut self, name: ItemId, content: Content, item: &Item) -> Result<(), Error> {
         for index in 1..item.parts {
             let bytes = self.adapters.items.part(item, index).await?;
             let offset = usize::from(index - 1) * PART_BYTES;

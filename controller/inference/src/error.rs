@@ -634,7 +634,12 @@ impl From<Refusal> for Error {
 
 impl From<adapter::Error> for Error {
     fn from(error: adapter::Error) -> Self {
-        Error::invalid("file", error.to_string())
+        let reason = error.to_string();
+        match error {
+            adapter::Error::Read(_) => Error::Failed { reason },
+            adapter::Error::Settings(_) => Error::invalid("config", reason),
+            _ => Error::invalid("file", reason),
+        }
     }
 }
 

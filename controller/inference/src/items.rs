@@ -37,6 +37,8 @@ const SMALL_PART_BYTES: usize = 64 << 10;
 const PAUSE_FACTOR: u32 = 4;
 /// Keeps an upload moving on a slow disk.
 const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+/// How long the last part of a cancelled upload may take to reach the leader. A later one expires.
+const LATE_PART: Duration = Duration::from_secs(1);
 /// A tenant is active if one of this many newest turns is its own, and began within a second.
 const RECENT_TURNS: usize = 64;
 
@@ -301,6 +303,8 @@ pub struct Writer<'a> {
     items: &'a Items,
     item: Item,
     written: u16,
+    /// Set while a part of the content is being committed.
+    is_proposing: bool,
     /// What the label depends on.
     expected: Vec<Expected>,
 }
@@ -333,10 +337,16 @@ impl<'a> Writer<'a> {
             items,
             item,
             written: 0,
+            is_proposing: false,
             expected,
         };
         writer.write(&label).await?;
         Ok(writer)
+    }
+
+    /// The item, with its size.
+    pub fn item(&self) -> &Item {
+        &self.item
     }
 
     /// Stores the next [`PART_BYTES`] of the content, or its rest.
@@ -369,7 +379,10 @@ impl<'a> Writer<'a> {
         let expected = std::mem::take(&mut self.expected);
         let command = Command::Items(Order::Put(part, sealed)).expecting(expected, level);
         let began = Instant::now();
-        propose(&items.raft, command).await?;
+        self.is_proposing = self.written > 0;
+        let proposed = propose(&items.raft, command).await;
+        self.is_proposing = false;
+        proposed?;
         drop(room);
         self.written += 1;
         if place.is_some() && self.written < item.parts && items.others_are_active(&item.tenant) {
@@ -384,9 +397,15 @@ impl Drop for Writer<'_> {
         if self.written < self.item.parts {
             let raft = self.items.raft.clone();
             let abandon = Order::Abandon(self.item.project.clone(), self.item.id);
+            let is_proposing = self.is_proposing;
             self.items
                 .tasks
                 .spawn(tasks::job("abandoned-upload", async move {
+                    if is_proposing {
+                        // This may overtake the part on its way to the leader, so it is repeated.
+                        let _ = order(&raft, abandon.clone()).await;
+                        tokio::time::sleep(LATE_PART).await;
+                    }
                     order(&raft, abandon).await
                 }));
         }

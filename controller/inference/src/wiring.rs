@@ -134,6 +134,7 @@ impl Handles {
             raft: raft.clone(),
             agents: agents.clone(),
             items: items.clone(),
+            transfers: Default::default(),
         });
 
         let keys = Arc::new(Keys::new(

@@ -5,6 +5,7 @@
 //! ends with the same adapter as one that was never interrupted.
 
 pub mod dataset;
+pub mod import;
 pub mod plan;
 mod run;
 pub mod slots;
@@ -13,11 +14,10 @@ pub mod validation;
 
 use std::sync::Arc;
 
-use izar_common::id::{DeploymentId, ItemId, NodeId, ProjectId};
-use izar_common::tune::{Content, Example};
+use izar_common::id::{DeploymentId, ItemId, NodeId, ProjectId, TenantId};
+use izar_common::tune::Example;
 use izar_consensus::raft::Raft;
-use izar_formats::adapter::Adapter;
-use izar_inference::adapters::{Adapters, Visit, unexpected};
+use izar_inference::adapters::{Adapters, unexpected};
 use izar_inference::auth::Caller;
 use izar_inference::budget::Budget;
 use izar_inference::error::Error;
@@ -27,9 +27,10 @@ use izar_inference::keys::Keys;
 use izar_inference::mandate::Mandate;
 use izar_inference::memory::Charge;
 use izar_inference::models::{self, Models, Served, Wanted};
+use izar_inference::permits::Permits;
 use izar_inference::{Handles, Inference};
 use izar_state::access::policy::Operation;
-use izar_state::items::{Item, Kind, PART_BYTES, Training};
+use izar_state::items::{Item, Kind, Training};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -94,6 +95,7 @@ pub struct Tuning {
     keys: Arc<Keys>,
     models: Arc<Models>,
     budget: Arc<Budget>,
+    imports: Permits<TenantId>,
     claims: Claims,
 }
 
@@ -125,6 +127,7 @@ impl Tuning {
             models: handles.models.clone(),
             budget: handles.budget.clone(),
             claims: Claims::default(),
+            imports: Permits::new(import::IMPORTS),
         })
     }
 
@@ -183,46 +186,6 @@ impl Tuning {
             reason: format!("the tenant is at its limit of {JOB_LIMIT} unfinished tuning jobs"),
             retry_after_s: 60,
         })
-    }
-
-    /// Checks an adapter that was trained elsewhere on a worker of its base model, and stores it.
-    pub async fn import(
-        &self,
-        caller: &Caller,
-        model: &str,
-        suffix: Option<&str>,
-        file: Vec<u8>,
-    ) -> Result<Item, Error> {
-        let served = self.base(caller, model)?;
-        let mut memory = self.budget.open(&caller.tenant, &caller.key.id);
-        memory.reserve(file.len())?;
-        let read = self.budget.compute(&caller.key.id, None, move || {
-            Adapter::read(file, |bytes| memory.reserve(bytes).map_err(Error::from))
-                .map(|weights| (weights.to_bytes(), weights, memory))
-        });
-        let (content, mut weights, memory) = read.await?.ok_or_else(unexpected)??;
-
-        let mut item = self.items.describe(caller, Kind::Job, Vec::new());
-        item.kind = adapter(item.id, suffix, &served, None);
-        let mut visit = Visit::new(&self.adapters, &served, None);
-        for (at, part) in content.chunks(PART_BYTES).enumerate() {
-            // From now on, it is refused if the deployment gets other weights.
-            weights.base = visit
-                .put(
-                    item.id,
-                    Content::Adapter,
-                    at * PART_BYTES,
-                    content.len(),
-                    part.to_vec(),
-                )
-                .await?;
-        }
-        drop(content);
-        let written = self
-            .budget
-            .compute(&caller.key.id, None, move || (weights.to_bytes(), memory));
-        let (content, _memory) = written.await?.ok_or_else(unexpected)?;
-        self.items.put(item, &Log::default(), &content).await
     }
 
     /// Trains until the job has its adapter.

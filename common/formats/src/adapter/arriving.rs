@@ -36,36 +36,9 @@ impl Arriving {
     /// Reads the header from the `beginning` of a file of `total` bytes. Push the beginning afterwards.
     pub fn new(beginning: &[u8], total: usize) -> Result<Self, Error> {
         let tensors = safetensors::header::read(beginning, total as u64).map_err(Error::File)?;
-        let by_name: BTreeMap<_, _> = tensors.iter().map(|one| (&one.name[..], one)).collect();
-        let sizes = |name: &str| match by_name.get(name).map(|tensor| &tensor.shape[..]) {
-            Some(&[rows @ (1..), columns @ (1..)]) => Ok([rows as usize, columns as usize]),
-            Some(_) => Err(bad(name, "is not a matrix")),
-            None => Err(bad(name, "is missing")),
-        };
-        let mut shapes = BTreeMap::new();
-        for tensor in &tensors {
-            let layer = layer_of(&tensor.name)?;
-            let [rank, inputs] = sizes(&format!("{PREFIX}{layer}{A}"))?;
-            let name = format!("{PREFIX}{layer}{B}");
-            let [outputs, columns] = sizes(&name)?;
-            if columns != rank || rank > RANK_LIMIT {
-                return Err(bad(&name, "must have the rank of its A, at most 128"));
-            }
-            shapes.insert(
-                layer.to_owned(),
-                Shape {
-                    rank,
-                    inputs,
-                    outputs,
-                },
-            );
-        }
-        if shapes.is_empty() {
-            return Err(Error::Empty);
-        }
         Ok(Self {
             base: header_of(beginning).and_then(base_of),
-            shapes,
+            shapes: shapes(tensors.iter())?,
             tensors: tensors.into(),
             data: Vec::new(),
             halves: BTreeMap::new(),
@@ -113,10 +86,64 @@ impl Arriving {
     }
 }
 
+/// Checks that the tensors are those of plain LoRA, and returns the shape of each layer.
+pub(super) fn shapes<'a>(
+    tensors: impl Iterator<Item = &'a Tensor>,
+) -> Result<BTreeMap<String, Shape>, Error> {
+    let by_name: BTreeMap<&str, &Tensor> = tensors.map(|one| (&one.name[..], one)).collect();
+    let sizes = |name: &str| match by_name.get(name).map(|tensor| &tensor.shape[..]) {
+        Some(&[rows @ (1..), columns @ (1..)]) => Ok([rows as usize, columns as usize]),
+        Some(&[0]) => Err(bad(
+            name,
+            "is empty; with DeepSpeed or FSDP, gather the weights before saving",
+        )),
+        Some(_) => Err(bad(name, "is not a matrix")),
+        None => Err(bad(name, "is missing")),
+    };
+    let mut shapes = BTreeMap::new();
+    for tensor in by_name.keys() {
+        let layer = layer_of(tensor)?;
+        let [rank, inputs] = sizes(&format!("{PREFIX}{layer}{A}"))?;
+        let name = format!("{PREFIX}{layer}{B}");
+        let [outputs, columns] = sizes(&name)?;
+        if columns != rank || rank > RANK_LIMIT {
+            return Err(bad(&name, "must have the rank of its A, at most 128"));
+        }
+        let shape = Shape {
+            rank,
+            inputs,
+            outputs,
+        };
+        shapes.insert(layer.to_owned(), shape);
+    }
+    if shapes.is_empty() {
+        return Err(Error::Empty);
+    }
+    Ok(shapes)
+}
+
+/// The layer that a tensor adapts. A refusal names the trainer's option that has added the tensor.
 fn layer_of(tensor: &str) -> Result<&str, Error> {
     let name = tensor.strip_prefix(PREFIX).unwrap_or_default();
-    let layer = name.strip_suffix(A).or_else(|| name.strip_suffix(B));
-    layer.ok_or_else(|| bad(tensor, "is not a matrix of plain LoRA"))
+    let reason = match name.strip_suffix(A).or_else(|| name.strip_suffix(B)) {
+        _ if name.contains("lm_head") || name.contains("embed_tokens") => {
+            "changes the embeddings or the output layer; leave them out of `target_modules` and `modules_to_save` (`additional_target`) and add no tokens, or merge the adapter into its base model"
+        }
+        Some(layer) => return Ok(layer),
+        None if name.contains("lora_magnitude") => {
+            "belongs to DoRA; train without `use_dora`, or merge the adapter into its base model"
+        }
+        None if name.ends_with(".bias") => {
+            "is a bias; train without `bias` and `lora_bias`, or merge the adapter into its base model"
+        }
+        None if name.is_empty() || name.contains(".lora_") => {
+            "is not a matrix of plain LoRA, as PEFT's `save_pretrained` names them"
+        }
+        None => {
+            "is not a matrix of plain LoRA; train without `modules_to_save` (`additional_target`), or merge the adapter into its base model"
+        }
+    };
+    Err(bad(tensor, reason))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use futures_util::stream;
 use izar_common::blob;
 use izar_gateway::Gateway;
 use izar_gateway::form::Form;
-use izar_gateway::request::{Taken, query};
+use izar_gateway::request::{Endpoint, Taken, query};
 use izar_gateway::response::typed;
 use izar_inference::budget::Budget;
 use izar_inference::error::Error;
@@ -57,7 +57,7 @@ struct Filters {
 
 pub fn routes(router: Router<Gateway>, handles: Arc<Handles>) -> Router<Gateway> {
     Routes::new(router, Operation::Files, handles)
-        .upload("/v1/files", create)
+        .upload("/v1/files", Endpoint::for_uploads, create)
         .add(MethodFilter::GET, "/v1/files", list)
         .read(READERS, "/v1/files/{id}", show)
         .add(MethodFilter::DELETE, "/v1/files/{id}", delete)

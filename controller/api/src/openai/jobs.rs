@@ -10,14 +10,14 @@ use axum::routing::MethodFilter;
 use izar_common::clock::wall_ms;
 use izar_common::tune::RANK_LIMIT;
 use izar_common::wire::level;
-use izar_gateway::form::Form;
-use izar_gateway::request::{Taken, query};
-use izar_gateway::{Gateway, body};
+use izar_gateway::request::{Endpoint, Taken, query};
+use izar_gateway::{Gateway, body, form};
 use izar_inference::budget::Budget;
 use izar_inference::error::Error;
 use izar_inference::items::{Failure, File, Items};
 use izar_inference::models::Models;
 use izar_services::file_tags::FileTags;
+use izar_services::tuning::import::Settings;
 use izar_services::tuning::{BATCH_LIMIT, Job, Log, STEP_LIMIT, Tuning, dataset, plan, validation};
 use izar_state::access::policy::Operation;
 use izar_state::items::{Class, Item, Kind};
@@ -104,7 +104,7 @@ pub fn routes(router: Router<Gateway>, handles: Arc<Handles>) -> Router<Gateway>
             "/v1/fine_tuning/jobs/{id}/events",
             events,
         )
-        .upload("/v1/fine_tuning/adapters", import)
+        .upload("/v1/fine_tuning/adapters", Endpoint::for_adapters, import)
         .add(
             MethodFilter::GET,
             "/v1/fine_tuning/adapters/{name}/content",
@@ -294,20 +294,37 @@ async fn events(handles: Arc<Handles>, taken: Taken) -> Answered {
     listed.await?.ok_or(Error::Stopping)?
 }
 
-/// Imports PEFT's `adapter_model.safetensors`, with a `lora_alpha` of twice the rank.
-async fn import(handles: Arc<Handles>, taken: Taken) -> Answered {
-    // This frees the body and its charge. The import pays for its own copies.
-    let mut form = Form::read(&taken.head.headers, taken.body).await?;
-    check_suffix(form.get("suffix"))?;
-    let file = std::mem::take(&mut form.file).into();
-    let item = handles
-        .tuning
-        .import(&taken.caller, form.need("model")?, form.get("suffix"), file)
-        .await?;
-    answer(&json!(super::models::adapter(
-        &handles.models.config(),
-        &item
-    )))
+/// Imports PEFT's `adapter_model.safetensors`. Without a `config`, its `lora_alpha` must be twice the rank.
+async fn import(handles: Arc<Handles>, mut taken: Taken) -> Answered {
+    let body = taken.unread.take().expect("the route is for adapters");
+    let (tuning, caller) = (&handles.tuning, &taken.caller);
+    let mut reader = form::Reader::new(&taken.head.headers, body)?;
+    let mut import = tuning.import(caller).await?;
+    let read_fields = |form: &form::Form| {
+        check_suffix(form.get("suffix"))?;
+        let served = form.get("model").map(|model| tuning.base(caller, model));
+        let settings = form.get("config").map(Settings::parse);
+        Ok::<_, Error>((served.transpose()?, settings.transpose()?))
+    };
+
+    let mut next = reader.piece().await?;
+    // A mistake in the fields before the file need not wait for its upload.
+    read_fields(&reader.form)?;
+    while let Some(piece) = next {
+        import.write(&piece).await?;
+        next = reader.piece().await?;
+    }
+    let form = reader.form;
+    let (served, settings) = read_fields(&form)?;
+    let served = served.ok_or_else(|| Error::required("model"))?;
+    let stated = settings.as_ref().and_then(|stated| stated.base.as_deref());
+    let trained_for = stated.or(form.get("base_model_name_or_path"));
+    let warning = trained_for.and_then(|name| tuning.base_warning(&served, name));
+
+    let item = import.finish(&served, form.get("suffix"), settings).await?;
+    let mut model = json!(super::models::adapter(&handles.models.config(), &item));
+    model["warnings"] = json!(warning.as_slice());
+    answer(&model)
 }
 
 async fn export(handles: Arc<Handles>, taken: Taken) -> Answered {

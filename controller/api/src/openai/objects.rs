@@ -124,14 +124,17 @@ impl<H: Send + Sync + 'static> Routes<H> {
         self
     }
 
-    /// Adds a route whose body may be as large as an upload.
-    pub fn upload<F>(mut self, path: &str, answer: fn(Arc<H>, Taken) -> F) -> Self
+    /// Adds a route with a large body. `allow` is [`Endpoint::for_uploads`] or its like.
+    pub fn upload<F>(
+        mut self,
+        path: &str,
+        allow: fn(Endpoint) -> Endpoint,
+        answer: fn(Arc<H>, Taken) -> F,
+    ) -> Self
     where
         F: Future<Output = Answered> + Send + 'static,
     {
-        let endpoint = Endpoint::new(&Chat, self.operation, &self.handles, answer)
-            .counted()
-            .for_uploads();
+        let endpoint = allow(Endpoint::new(&Chat, self.operation, &self.handles, answer).counted());
         self.router = self.router.route(path, on(MethodFilter::POST, endpoint));
         self
     }

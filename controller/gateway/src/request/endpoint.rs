@@ -57,6 +57,7 @@ enum Holds {
     Text,
     Images,
     Upload,
+    Adapter,
 }
 
 /// How a route makes sure that it has the current state of the key.
@@ -76,6 +77,8 @@ pub struct Taken {
     pub head: request::Parts,
     pub caller: Caller,
     pub body: Bytes,
+    /// Takes the place of `body` on a route [for adapters](Endpoint::for_adapters).
+    pub unread: Option<Box<body::Unread>>,
     /// For preparing the request; returned as soon as that is done.
     pub permit: Permit<KeyId>,
 }
@@ -129,6 +132,15 @@ impl Endpoint {
     pub fn for_uploads(self) -> Self {
         Self {
             holds: Holds::Upload,
+            ..self
+        }
+    }
+
+    /// Allows bodies as large as an adapter, and leaves reading them to the handler. Not for a dialect
+    /// whose signatures cover the body.
+    pub fn for_adapters(self) -> Self {
+        Self {
+            holds: Holds::Adapter,
             ..self
         }
     }
@@ -250,8 +262,17 @@ impl Endpoint {
         let permit = wait_for_intake(gateway, &caller, ctx).await?;
         let charge = gateway.budget.open(&caller.tenant, &caller.key.id);
         let usual = &gateway.limits;
+        let mut unread = None;
         let larger = match (self.holds, self.operation) {
-            (Holds::Upload, Some(Operation::Tuning)) => Some(usual.of_adapters()),
+            (Holds::Adapter, _) => {
+                unread = Some(Box::new(body::Unread::new(
+                    std::mem::take(&mut body),
+                    usual.of_adapters(),
+                    gateway.budget.clone(),
+                    caller.tenant.clone(),
+                )?));
+                None
+            }
             (Holds::Upload, Some(_)) => Some(usual.of_uploads()),
             (Holds::Images, _) => Some(usual.of_images()),
             _ => None,
@@ -296,6 +317,7 @@ impl Endpoint {
             head,
             caller,
             body,
+            unread,
             permit,
         })
     }

@@ -163,7 +163,7 @@ pub fn routes() -> Vec<Route> {
         ),
         get(
             "/v1/fine_tuning/adapters",
-            "Imports an adapter; takes a form with `file` and `model`",
+            "Imports an adapter; takes a form with `file`, `config` and `model`",
             "model",
         )
         .post(),
