@@ -403,8 +403,8 @@ async fn object(handles: &Handles, item: &Item) -> Result<Value, Error> {
     };
     let (status, error) = match &ending {
         None => {
-            // Counted from now, so that it moves on while the job waits.
-            let remaining_s = log(handles, item).await?.remaining_s;
+            // Counted from now, so that it moves on while the job waits. A lost report must not hide the job.
+            let remaining_s = log(handles, item).await.unwrap_or_default().remaining_s;
             object["estimated_finish"] = remaining_s.map(|rest| wall_ms() / 1000 + rest).into();
             return Ok(object);
         }
