@@ -22,6 +22,17 @@
       delegate_to: localhost
       become: false
       run_once: true
+    - name: Get the architecture
+      ansible.builtin.command: uname -m
+      register: verify_machine
+      changed_when: false
+      check_mode: false
+    - name: Choose and check the host's archive
+      ansible.builtin.include_role:
+        name: base
+        tasks_from: archive
+      vars:
+        base_architecture: "{{ verify_machine.stdout | regex_search('\\w+') }}"
     - name: Compare the programs with the signed release
       ansible.builtin.command:
         argv:
@@ -36,7 +47,7 @@
       ansible.builtin.assert:
         that: verify_programs.rc == 0
         fail_msg: >-
-          {{ inventory_hostname }}: /opt/izar/current differs from {{ cluster_release }}:
+          {{ inventory_hostname }}: /opt/izar/current differs from {{ cluster_archive }}:
           {{ verify_programs.stdout }} {{ verify_programs.stderr }}. If this release should run, install it again with site.yml
           (or upgrade.yml, for another version). Otherwise run this playbook from the folder of the release that should run
         quiet: true

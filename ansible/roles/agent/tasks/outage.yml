@@ -12,7 +12,7 @@
       ansible.builtin.command:
         cmd: sha256sum --check --quiet
         stdin: |-
-          {{ agent_sums | hash('sha256') }}  /opt/izar/{{ cluster_version }}/SHA256SUMS
+          {{ cluster_sums }}  /opt/izar/{{ cluster_version }}/SHA256SUMS
           {{ agent_unit | hash('sha256') }}  /etc/systemd/system/izar-agent.service
           {{ lookup('ansible.builtin.template', 'agent.toml.j2') | hash('sha256') }}  /etc/izar/agent.toml
           {% if agent_networks %}
@@ -24,7 +24,6 @@
       check_mode: false
       when: agent_gets_release | default(true)
       vars:
-        agent_sums: "{{ lookup('ansible.builtin.file', cluster_files ~ '/SHA256SUMS', rstrip=false) }}"
         agent_unit: "{{ lookup('ansible.builtin.file', cluster_files ~ '/systemd/izar-agent.service', rstrip=false) }}"
 
 - name: Check that no model would stop

@@ -32,7 +32,7 @@
 
 - name: Unpack the release
   ansible.builtin.unarchive:
-    src: "{{ cluster_release }}"
+    src: "{{ cluster_archive }}"
     dest: /opt/izar/{{ cluster_version }}
     extra_opts:
       - --strip-components=1
@@ -46,7 +46,7 @@
 # In check mode, nothing is unpacked.
 - name: Report that the release would be unpacked
   ansible.builtin.debug:
-    msg: "{{ inventory_hostname }}: {{ cluster_release | basename }} would be unpacked, and daemons that run from it restarted"
+    msg: "{{ inventory_hostname }}: {{ cluster_archive | basename }} would be unpacked, and daemons that run from it restarted"
   changed_when: true
   when:
     - base_intact.rc != 0

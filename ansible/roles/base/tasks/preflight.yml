@@ -86,6 +86,19 @@
   become: false
   run_once: true
 
+- name: Check that the unpacked release fits the control node
+  ansible.builtin.assert:
+    # An emulator may run the programs of another architecture.
+    that: ('-' ~ base_control ~ '-') in (cluster_release | basename) or lookup('ansible.builtin.pipe', base_try_izar) == '0'
+    fail_msg: >-
+      {{ cluster_release | basename }} does not fit the control node's architecture, {{ base_control }}. Unpack the archive
+      for {{ base_control }}, keep both archives in one folder, and run the playbook from the new release folder
+    quiet: true
+  vars:
+    base_control: "{{ lookup('ansible.builtin.pipe', 'uname -m') }}"
+    base_try_izar: "{{ cluster_files | quote }}/bin/izar --version >/dev/null 2>&1; echo $?"
+  run_once: true
+
 - name: Get clock, free space and ports
   ansible.builtin.shell:
     # One command instead of seven, and no facts, because each would cost another round trip.
@@ -113,17 +126,16 @@
   changed_when: false
   check_mode: false
 
-- name: Check that the release fits the host
+- name: Check that the host runs systemd
   ansible.builtin.assert:
-    that:
-      - base_machine[1] == 'systemd'
-      - ('-' ~ base_machine[0] ~ '-') in (cluster_release | basename)
-    fail_msg: >-
-      {{ inventory_hostname }}: {{ base_machine[0] }} under {{ base_machine[1] }} init does not fit
-      {{ cluster_release | basename }}, which needs systemd 239 or newer
+    that: base_host.stdout is search('machine [^ ]+ systemd')
+    fail_msg: "{{ inventory_hostname }}: its init does not fit {{ cluster_release | basename }}, which needs systemd 239 or newer"
     quiet: true
+
+- name: Choose and check the host's archive
+  ansible.builtin.import_tasks: archive.yml
   vars:
-    base_machine: "{{ base_host.stdout | regex_search('machine (\\S+) (\\S+)', '\\1', '\\2') }}"
+    base_architecture: "{{ base_host.stdout | regex_search('machine (\\w+)', '\\1') | first }}"
 
 # The first reading includes the time to log in. This one is compared when it has arrived, so no delay can put it ahead.
 - name: Read the clock again if it seems to be ahead

@@ -13,7 +13,8 @@ cluster_spread_port: 7402
 
 # The unpacked release on the control node, from which this playbook runs. It provides the PKI tools and unit files.
 cluster_files: "{{ playbook_dir | dirname | dirname }}"
-# The release's tarball. Its signature (.sig) must be in the same folder.
+# The release's tarball. Its signature (.sig) must be in the same folder, and so must the tarball and
+# signature for hosts of another architecture than the control node's.
 cluster_release: "{{ cluster_files }}.tar.gz"
 # The keys that the site trusts to sign releases (see release/verify). Do not take this file from the release.
 cluster_allowed_signers: "{{ inventory_dir }}/allowed_signers"
@@ -25,8 +26,8 @@ cluster_compare: >-
 # The checksum of SHA256SUMS in the tarball, computed on the control node. `pipe` strips the last newline, so it is added again.
 cluster_sums: "{{ (lookup('ansible.builtin.pipe', cluster_read_sums) ~ '\n') | hash('sha256') }}"
 cluster_read_sums: >-
-  tar -xzOf {{ cluster_release | quote }} --occurrence=1
-  {{ (cluster_release | basename | regex_replace('[.]tar[.]gz$', '') ~ '/SHA256SUMS') | quote }}
+  tar -xzOf {{ cluster_archive | quote }} --occurrence=1
+  {{ (cluster_archive | basename | regex_replace('[.]tar[.]gz$', '') ~ '/SHA256SUMS') | quote }}
 
 # The private CA, the certificates it issued, and the secrets, on the control node. Keep it off the servers, and back it up.
 cluster_pki_dir: "{{ inventory_dir }}/pki"

@@ -32,7 +32,7 @@ argument_specs:
         description: The release, unpacked on the control node.
       cluster_release:
         type: path
-        description: The release's tarball on the control node.
+        description: The release's tarball on the control node. A host of another architecture gets its own from the same folder.
       cluster_allowed_signers:
         type: path
         description: The keys that the site trusts to sign releases.
