@@ -64,6 +64,9 @@ enum Command {
     /// Compute one part of a split model (started by a worker).
     #[command(hide = true)]
     Shard,
+    /// End an external engine once its worker has died (started by that worker).
+    #[command(hide = true)]
+    Reap { worker: u32 },
     /// Describe a model file or folder.
     Inspect {
         /// A .gguf file, or a folder in Hugging Face format.
@@ -105,6 +108,7 @@ fn run(mut arguments: Arguments) -> anyhow::Result<()> {
                 Err(_) => izar_engine::serve::run(agent),
             }
         }
+        Some(Command::Reap { worker }) => izar_external::processes::reap(worker),
         Some(Command::Shard) => parent(None).and_then(izar_engine::split::run),
         Some(Command::Inspect {
             path,

@@ -244,6 +244,13 @@ class Faults(Mocked):
             agent.process.kill()
             until(lambda: not agent.descendants())
 
+        # Neither the agent nor its worker gets the time to end the engine.
+        [other] = (one for one in self.agents.values() if one is not agent)
+        other.process.send_signal(signal.SIGSTOP)
+        os.kill(other.pid(" worker "), signal.SIGKILL)
+        other.process.kill()
+        until(lambda: not other.descendants())
+
 
 class Groups(Mocked):
     def replicas(self):

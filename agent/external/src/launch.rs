@@ -1,6 +1,7 @@
 //! Starts or attaches an engine, and notices when it is gone.
 
 use std::env;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -27,6 +28,11 @@ pub fn start(settings: &Settings, launch: &Launch<'_>) -> anyhow::Result<(Child,
         command
             .env("GLOO_SOCKET_IFNAME", "lo")
             .env("NCCL_SOCKET_IFNAME", "lo");
+    } else if env::var_os("GLOO_SOCKET_IFNAME").is_none()
+        && let Some(interface) = settings.address.and_then(interface_of)
+    {
+        // Gloo would offer the address of the host's name, which is often a loopback address.
+        command.env("GLOO_SOCKET_IFNAME", interface);
     }
     let inherited = env::var("CUDA_VISIBLE_DEVICES").ok();
     command.env(
@@ -168,6 +174,18 @@ pub async fn listening(server: &Server, kind: Kind) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The network interface that has this address.
+fn interface_of(address: IpAddr) -> Option<String> {
+    nix::ifaddrs::getifaddrs().ok()?.find_map(|interface| {
+        let own = interface.address?;
+        let has_it = match address {
+            IpAddr::V4(address) => own.as_sockaddr_in()?.ip() == address,
+            IpAddr::V6(address) => own.as_sockaddr_in6()?.ip() == address,
+        };
+        has_it.then_some(interface.interface_name)
+    })
+}
+
 /// Names a worker's cards. Their numbers count within the list that the agent itself was given.
 fn visible(cards: std::ops::Range<u16>, inherited: Option<&str>) -> String {
     let name = |card: u16| match inherited {
@@ -179,7 +197,13 @@ fn visible(cards: std::ops::Range<u16>, inherited: Option<&str>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::visible;
+    use super::{interface_of, visible};
+
+    #[test]
+    fn an_address_names_its_interface() {
+        assert_eq!(interface_of([127, 0, 0, 1].into()).as_deref(), Some("lo"));
+        assert_eq!(interface_of([224, 0, 0, 1].into()), None);
+    }
 
     #[test]
     fn an_engine_sees_only_its_cards() {

@@ -60,6 +60,9 @@ struct Worker<'a> {
 pub fn run(stream: std::os::unix::net::UnixStream, setup: &str) -> anyhow::Result<()> {
     let setup: Setup = serde_json::from_str(setup).context(SETUP)?;
     nix::sys::prctl::set_child_subreaper(true)?;
+    let starts_engine = setup.settings.url.is_none();
+    let reaper = starts_engine.then(processes::start_reaper).transpose();
+    let _reaper = reaper.context("start the reaper")?;
     stream.set_nonblocking(true)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

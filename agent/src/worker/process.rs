@@ -21,12 +21,13 @@ use izar_common::logging;
 use izar_common::manifest::{Kind, Manifest};
 use izar_common::prefix::Sketch;
 use izar_common::seal::DataKey;
+use izar_common::tasks::spawn_blocking;
 use izar_common::vitals::Vital;
 use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::worker::{FromWorker, REPORTS, ToWorker, WARNINGS};
 use izar_common::wire::{Reader, Tagged, Writer, pixels};
 use izar_external::ending::Ending;
-use izar_external::processes::{GRACE, is_stopped, was_signalled};
+use izar_external::processes::{GRACE, end_group, is_stopped, was_signalled};
 use izar_external::settings::Settings;
 use izar_external::worker::{SETUP, Setup};
 use izar_kernels::startup::TIMEOUT_VARIABLE;
@@ -344,6 +345,10 @@ impl Process {
                 child.wait().await
             }
         };
+        if let Some(worker) = group.and(pid) {
+            // Its successor needs the engine's cards and ports.
+            let _ = spawn_blocking(move || end_group(worker)).await;
+        }
         signal(Signal::SIGKILL);
         match ended {
             Ok(status) => (!status.success()).then(|| status.to_string()),
