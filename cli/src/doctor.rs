@@ -3,9 +3,9 @@
 //! wrong, what to do.
 //!
 //! It works with and without a running daemon. It changes nothing, except that it writes a
-//! temporary file to the data directory to time fsync. `machine` checks the machine, `agent` what
-//! an agent needs, and `cluster` asks a running controller. The exit status is 1 if a check failed,
-//! and 0 if there are only warnings.
+//! temporary file to the data directory to time fsync, and starts a transient unit to test the units'
+//! limits. `machine` checks the machine, `agent` what an agent needs, and `cluster` asks a running
+//! controller. The exit status is 1 if a check failed, and 0 if there are only warnings.
 
 mod agent;
 mod alarms;
@@ -13,6 +13,7 @@ mod cluster;
 mod credential;
 mod damage;
 mod knowledge;
+mod limits;
 mod machine;
 mod master_key;
 mod members;
@@ -175,6 +176,10 @@ pub async fn examine(doctor: &Doctor, common: &Common) -> Vec<Finding> {
     } else if agent {
         findings.extend(agent::examine(&doctor.agent_config).await);
     }
+    let mut daemons = Vec::new();
+    daemons.extend(controller.then_some("izar-controller"));
+    daemons.extend(agent.then_some("izar-agent"));
+    findings.extend(limits::examine(&daemons).await);
     findings
 }
 

@@ -220,6 +220,9 @@
     base_version: "{{ base_host.stdout_lines | last | regex_replace('^version ?', '') }}"
   when: base_same_version | bool
 
+- name: Check the units' limits
+  ansible.builtin.import_tasks: limits.yml
+
 - name: Check the firewalls of new controllers
   ansible.builtin.include_tasks: firewall.yml
   when: base_check_firewall | bool and base_new_controllers | length > 0
