@@ -1,6 +1,9 @@
 //! Times the attention of one layer at 8K, on one thread and on all cores in turns. It needs an idle machine.
 //!
 //!     cargo run --release -p izar-cpu --example attention
+//!
+//! `apart` is the ratio for threads that each have a context of their own and never wait for each other. It shows
+//! what the machine allows: virtual cores often share a physical one.
 
 use std::time::{Duration, Instant};
 
@@ -15,25 +18,27 @@ const BLOCKS: usize = CONTEXT / TOKENS;
 
 /// Steps use the caches of this many layers in turn, so that they do not fit into the processor's.
 const LAYERS: usize = 16;
-const ROUNDS: usize = 7;
+const ROUNDS: usize = 15;
 
 /// How long each measurement lasts. Linux may take milliseconds to move a thread that has slept to a free core.
-const DURATION: Duration = Duration::from_millis(300);
+const DURATION: Duration = Duration::from_millis(150);
+
+type Attend = Box<dyn FnMut(&[Span]) + Send>;
 
 fn main() {
     println!("{}; the medians of {ROUNDS} rounds\n", Isa::best().name());
     println!(
-        "| shape | tokens | ms on 1 thread | on {} | ratio |",
+        "| shape | tokens | ms on 1 thread | on {} | ratio | apart |",
         pool::threads()
     );
-    println!("| --- | --- | --- | --- | --- |");
+    println!("| --- | --- | --- | --- | --- | --- |");
     for rows in [1, 12] {
-        grouped(rows);
-        latent(rows);
+        compare("one key head of R1-Distill-7B", rows, grouped);
+        compare("V2-Lite", rows, latent);
     }
 }
 
-fn grouped(rows: usize) {
+fn grouped(rows: usize) -> Attend {
     let shape = Grouped {
         heads: 7,
         kv_heads: 1,
@@ -44,7 +49,7 @@ fn grouped(rows: usize) {
     let qkv = numbers(rows * (shape.heads + 2) * shape.dim, 1);
     let angles = numbers(rows * shape.dim / 2, 2);
     let mut out = vec![0.0; rows * shape.heads * shape.dim];
-    compare("one key head of R1-Distill-7B", rows, |spans| {
+    Box::new(move |spans| {
         let input = GroupedInput {
             qkv: &qkv,
             norms: None,
@@ -53,10 +58,10 @@ fn grouped(rows: usize) {
             spans,
         };
         attention::grouped(Isa::best(), shape, input, &mut keys, &mut values, &mut out);
-    });
+    })
 }
 
-fn latent(rows: usize) {
+fn latent(rows: usize) -> Attend {
     let shape = Latent {
         heads: 16,
         width: 576,
@@ -67,7 +72,7 @@ fn latent(rows: usize) {
     let queries = numbers(rows * shape.heads * shape.width, 1);
     let new = numbers(rows * shape.width, 2);
     let mut out = vec![0.0; rows * shape.heads * shape.rank];
-    compare("V2-Lite", rows, |spans| {
+    Box::new(move |spans| {
         attention::latent(
             Isa::best(),
             shape,
@@ -77,7 +82,7 @@ fn latent(rows: usize) {
             &mut cache,
             &mut out,
         );
-    });
+    })
 }
 
 fn cache(block: usize) -> Vec<f16> {
@@ -85,31 +90,39 @@ fn cache(block: usize) -> Vec<f16> {
     Vec::from_iter(layer).repeat(LAYERS)
 }
 
-fn compare(name: &str, rows: usize, mut attend: impl FnMut(&[Span])) {
-    let mut step = || {
-        let begun = Instant::now();
-        let mut count = 0;
-        while begun.elapsed() < DURATION {
-            let layer = count % LAYERS;
-            count += 1;
-            let blocks = (layer * BLOCKS..(layer + 1) * BLOCKS).map(|block| block as u32);
-            attend(&[Span {
-                rows: 0..rows,
-                start: CONTEXT - rows,
-                blocks: blocks.collect(),
-            }]);
-        }
-        begun.elapsed() / count as u32
-    };
-    let (one, all) = (0..ROUNDS)
-        .map(|_| (division::record(1, &mut step).0, step()))
-        .unzip();
-    let [one, all] = [one, all].map(|mut times: Vec<Duration>| {
-        times.sort_unstable();
-        1e3 * times[ROUNDS / 2].as_secs_f64()
+fn compare(name: &str, rows: usize, make: fn(usize) -> Attend) {
+    let mut copies = Vec::from_iter((0..pool::threads()).map(|_| make(rows)));
+    let mut rounds = [(); ROUNDS].map(|()| {
+        let one = division::record(1, || rate(rows, &mut copies[0])).0;
+        let all = rate(rows, &mut copies[0]);
+        let apart = pool::map(copies.iter_mut(), |attend| rate(rows, attend));
+        [
+            1e3 / one,
+            1e3 / all,
+            all / one,
+            apart.iter().sum::<f64>() / one,
+        ]
     });
-    println!(
-        "| {name} | {rows} | {one:.2} | {all:.2} | {:.2} |",
-        one / all
-    );
+    let [one, all, ratio, apart] = std::array::from_fn(|column| {
+        rounds.sort_by(|a, b| a[column].total_cmp(&b[column]));
+        rounds[ROUNDS / 2][column]
+    });
+    println!("| {name} | {rows} | {one:.2} | {all:.2} | {ratio:.2} | {apart:.2} |");
+}
+
+/// Steps per second.
+fn rate(rows: usize, attend: &mut Attend) -> f64 {
+    let begun = Instant::now();
+    let mut count = 0;
+    while begun.elapsed() < DURATION {
+        let layer = count % LAYERS;
+        count += 1;
+        let blocks = (layer * BLOCKS..(layer + 1) * BLOCKS).map(|block| block as u32);
+        attend(&[Span {
+            rows: 0..rows,
+            start: CONTEXT - rows,
+            blocks: blocks.collect(),
+        }]);
+    }
+    count as f64 / begun.elapsed().as_secs_f64()
 }
