@@ -141,8 +141,14 @@ fn an_adapter_that_cannot_fit_is_refused_at_once() {
     let mut bench = Bench::holding(0);
     let refusal = bench.send(1, 0..bench.file.len()).unwrap_err();
     assert!(refusal.contains("budget for adapters"), "{refusal}");
+}
 
-    let mut bench = Bench::holding(1);
-    bench.cache.set_free_memory(HOST_MARGIN_BYTES + 1);
-    assert_eq!(bench.put(1), [(1, "retry")]);
+#[test]
+fn a_host_without_memory_takes_no_new_adapter_but_serves_the_old() {
+    let mut bench = Bench::holding(2);
+    bench.put(1);
+    bench.after(SHORTEST_TURN);
+    bench.cache.set_free_memory(0);
+    assert_eq!(bench.put(2), [(2, "retry")]);
+    assert!(bench.get(1).is_some());
 }
