@@ -4,6 +4,9 @@
 # must run. To add two, put both into the inventory and run this for each. The other hosts are not touched; site.yml updates
 # their configuration afterwards.
 ---
+- name: Refuse an old Ansible
+  ansible.builtin.import_playbook: check_ansible.yml
+
 - name: Check that the node can be added
   hosts: localhost
   gather_facts: false

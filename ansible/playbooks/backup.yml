@@ -2,6 +2,9 @@
 # (a folder on the controllers, or s3://BUCKET/PREFIX). -e backup_fetch=FOLDER also copies it to the control node. Ansible
 # holds the whole file in memory for this, so do not use it for backups with model weights.
 ---
+- name: Refuse an old Ansible
+  ansible.builtin.import_playbook: check_ansible.yml
+
 - name: Back up the cluster's state
   hosts: controllers
   become: true

@@ -1,6 +1,9 @@
 # Ends the hold of `upgrade.yml -e upgrade_hold_level=true`. The feature level then rises as soon as every node of the site has
 # the new version. After that, the previous version no longer starts.
 ---
+- name: Refuse an old Ansible
+  ansible.builtin.import_playbook: check_ansible.yml
+
 - name: Release the feature level
   hosts: controllers
   become: true

@@ -3,6 +3,9 @@
 #
 # A controller also needs -e remove_controller=true. If its server is lost, run `izar controllers remove` instead.
 ---
+- name: Refuse an old Ansible
+  ansible.builtin.import_playbook: check_ansible.yml
+
 - name: Check that the node can be removed
   hosts: localhost
   gather_facts: false

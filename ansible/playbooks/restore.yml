@@ -11,6 +11,9 @@
 #
 # If a run is interrupted, run the same command again.
 ---
+- name: Refuse an old Ansible
+  ansible.builtin.import_playbook: check_ansible.yml
+
 - name: Restore the site
   hosts: controllers
   become: true

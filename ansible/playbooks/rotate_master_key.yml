@@ -1,6 +1,9 @@
 # Replaces the master key at both sites while the cluster serves (docs/master-key.md). It restarts each controller three times.
 # If a run is interrupted, run it again. The old key stays in cluster_pki_dir as retired-master-key-FINGERPRINT, for older backups.
 ---
+- name: Refuse an old Ansible
+  ansible.builtin.import_playbook: check_ansible.yml
+
 - name: Create the new master key
   hosts: controllers
   gather_facts: false

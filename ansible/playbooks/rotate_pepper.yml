@@ -4,6 +4,9 @@
 # Each API key moves to the new pepper when it is next used. When `izar doctor` says that no key needs the old one, remove it
 # with -e pki_forget_pepper=true. Only then can you replace the pepper again.
 ---
+- name: Refuse an old Ansible
+  ansible.builtin.import_playbook: check_ansible.yml
+
 - name: Create the new pepper
   hosts: controllers
   gather_facts: false

@@ -4,6 +4,9 @@
 # A model whose only replica fits on no other agent would stop during the restart. Such a run is refused, unless you add
 # -e agent_accept_outage=true.
 ---
+- name: Refuse an old Ansible
+  ansible.builtin.import_playbook: check_ansible.yml
+
 - name: Check everything before changing anything
   hosts: controllers:agents
   become: true

@@ -2,6 +2,9 @@
 # are connected. With -e verify_model=NAME and an API key in IZAR_KEY, it also requests an answer from each controller.
 # Changes nothing.
 ---
+- name: Refuse an old Ansible
+  ansible.builtin.import_playbook: check_ansible.yml
+
 - name: Check the hosts
   hosts: controllers:agents
   become: true
