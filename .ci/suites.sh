@@ -371,7 +371,7 @@ suite_install() {
     tests/deploy/install "$@" || missed
 }
 
-pieces_bare_metal() { echo guides servers ansible-2.14 ansible-2.19; }
+pieces_bare_metal() { echo guides servers ansible-oldest ansible-newest; }
 suite_bare_metal() {
     need_release_tools
     need_programs

@@ -276,8 +276,7 @@ class WithThreeControllers(OnServers):
 
     def test_a_site_keeps_its_address_while_a_lost_controller_is_replaced(self):
         packages = "apt-get update && apt-get install -y --no-install-recommends curl keepalived"
-        recipe = f"FROM {image.ensure()}\nRUN {packages}"
-        self.start_servers(engine.docker("build", "--quiet", "-", input=recipe), [*CONTROLLERS, "a1"])
+        self.start_servers(image.extend(image.SUITE, packages), [*CONTROLLERS, "a1"])
         self.open("gpu-setup")
         self.download()
         self.install()

@@ -6,6 +6,7 @@ node: Debian's version, the oldest that the roles support.
 """
 
 import hashlib
+import json
 import os
 import pathlib
 import shutil
@@ -17,9 +18,11 @@ from engine import docker, install
 SUITE = "bookworm"
 # The oldest that Debian's mirrors have: systemd 247, glibc 2.31 and Python 3.9.
 OLD_SUITE = "bullseye"
+# systemd 257 and Python 3.13.
+NEW_SUITE = "trixie"
 PACKAGES = "systemd,systemd-sysv,dbus,python3,openssh-server,sudo,iproute2,ca-certificates"
 # Installed by apt, since debootstrap does not resolve their dependencies.
-EXTRAS = {SUITE: ("ansible-core", "openssh-client"), OLD_SUITE: ("curl",)}
+EXTRAS = {SUITE: ("ansible-core", "openssh-client"), OLD_SUITE: ("curl",), NEW_SUITE: ("locales",)}
 # Units that need hardware, a console or a login, which containers do not have.
 MASKED = ("getty.target", "console-getty.service", "systemd-logind.service", "systemd-udevd.service")
 
@@ -46,6 +49,12 @@ def ensure(suite=SUITE):
         build(tarball, suite)
     docker("import", "-c", "ENV container=docker", "-c", 'CMD ["/lib/systemd/systemd"]', tarball, image)
     return image
+
+
+def extend(suite, script):
+    """Returns an image in which the script has run, with access to Debian's packages. The engine caches it."""
+    recipe = f"FROM {ensure(suite)}\nRUN {json.dumps(['bash', '-ec', script])}"
+    return docker("build", "--quiet", "-", input=recipe)
 
 
 def build(tarball, suite):
