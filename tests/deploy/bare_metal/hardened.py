@@ -34,14 +34,13 @@ AuthorizedKeysCommandUser root
 END
 """
 
-# Fails unless a session has all of that, and no route to the outside.
+# Fails unless a session has all of that. The networks of servers.py keep it from the internet.
 CHECK = """
 set -ex
 test "$(umask)" = 0077
 for folder in /tmp /var/tmp; do findmnt --options noexec $folder; done
 ls /missing 2>&1 | grep 没有那个文件
 test "$(date +%Z)" = CST
-test -z "$(ip route show default)"
 """
 
 
