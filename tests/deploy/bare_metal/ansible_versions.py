@@ -76,7 +76,7 @@ def the_servers_are_hardened(proof: Any) -> str:
     for shell in ("sh", "sudo sh"):
         sh(CONTROL, f"LC_ALL={hardened.LOCALE} {ssh} {shell}", stdin=hardened.CHECK)
     versions = [sh(CONTROL, f"{program} --version") for program in ("ansible-playbook", "python3", "systemctl")]
-    return ", ".join(version.splitlines()[0] for version in versions)
+    return ", ".join(re.findall(r"(?:core|Python|systemd) [\d.]+(?=\]|$| \()", version)[0] for version in versions)
 
 
 def the_last_release_is_installed(proof: Any) -> str:

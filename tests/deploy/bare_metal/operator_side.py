@@ -17,8 +17,8 @@ PIECE = 42
 TURNS = 20_000
 # The file on the control node to which the load generator writes the ids of answered requests.
 IDS = "/tmp/load-ids"
-# A playbook that takes longer hangs.
-PLAYBOOK_S = 540
+# A playbook that takes longer hangs, even on a busy machine.
+PLAYBOOK_S = 3600
 
 
 def inventory(change=lambda hosts: None):

@@ -25,6 +25,7 @@ SPARE = {"far-c2": 34, "far-c3": 35}
 BOOT_S = 90
 # A command that takes longer hangs.
 COMMAND_S = 600
+ZIP_CACHE = pathlib.Path(__file__).with_name("zip_cache.py")
 
 
 class Failed(Exception):
@@ -98,6 +99,7 @@ class Servers:
             *("--network", CLUSTER, "--ip", address(node), self.control_image if node == CONTROL else self.image),
             *("/bin/sh", "-c", "mount --make-rshared / && exec /lib/systemd/systemd"),
         )
+        self.sh(node, "find /etc -name sitecustomize.py -exec cp /dev/stdin {} ';'", stdin=ZIP_CACHE.read_text())
         if node not in AGENTS:
             docker("network", "connect", "--ip", address(node, CLIENTS), CLIENTS, name(node))
 

@@ -20,7 +20,6 @@ ROOT = pathlib.Path(__file__).resolve().parents[3]
 ACCEPT = "-e agent_accept_outage=true"
 # Generous, for a busy machine.
 WAIT_S = 400
-PLAYBOOK_S = 3600
 SIMULATE_GPU = """
 echo 'gpus 1' >/dev/shm/nvml
 mkdir -p /etc/systemd/system/izar-agent.service.d && cd $_
@@ -35,7 +34,7 @@ systemctl show -P MainPID izar-controller izar-agent
 
 class SmallOperator(Operator):
     def __init__(self, servers: Any) -> None:
-        super().__init__(servers, None, PLAYBOOK_S)
+        super().__init__(servers, None)
 
     def endpoints(self) -> str:
         return f"https://{address('c1', CLIENTS)}:8443"

@@ -21,27 +21,22 @@
     group: root
     mode: "0755"
 
-# `unarchive` overlooks a damaged file whose time is unchanged, but unpacks everything if one is missing.
-- name: Remove the checksums of a release that differs
-  ansible.builtin.file:
-    path: /opt/izar/{{ cluster_version }}/SHA256SUMS
-    state: absent
-  when:
-    - base_intact.rc != 0
-    - not ansible_check_mode
-
+# Not `unarchive`, which decompresses it several times, and overlooks a damaged file whose time is unchanged.
 - name: Unpack the release
-  ansible.builtin.unarchive:
-    src: "{{ cluster_archive }}"
-    dest: /opt/izar/{{ cluster_version }}
-    extra_opts:
-      - --strip-components=1
-      - --no-same-owner
-    owner: root
-    group: root
   when:
     - base_intact.rc != 0
     - not ansible_check_mode
+  block:
+    - name: Copy the archive
+      ansible.builtin.copy:
+        src: "{{ cluster_archive }}"
+        dest: /opt/izar/release.tar.gz
+        mode: "0600"
+    - name: Unpack and delete it # noqa: command-instead-of-module
+      ansible.builtin.shell:
+        cmd: tar -xzpf /opt/izar/release.tar.gz --strip-components=1 --no-same-owner && rm /opt/izar/release.tar.gz
+        chdir: /opt/izar/{{ cluster_version }}
+      changed_when: true
 
 # In check mode, nothing is unpacked.
 - name: Report that the release would be unpacked
