@@ -27,6 +27,8 @@ umask 077
 export LC_ALL={hardened.LOCALE} PYTHONPATH=/srv/site/${{CORE:-ansible-core}}
 exec python3 -m ansible playbook "$@" 2>&1
 """
+# Planned restarts must not use up the limit on starts. This shows it however slow the machine is.
+ONE_START_A_DAY = "[Unit]\nStartLimitIntervalSec=1d\nStartLimitBurst=1\n"
 
 
 @dataclass
@@ -64,9 +66,10 @@ class Operator(small_site.SmallOperator):
 def run(proof: Any, setup: Setup) -> None:
     download(proof, setup, "ansible-core")
     operator = Operator(proof.servers, proof.tarballs[1])
-    refusal = (an_older_ansible_is_refused_by_every_playbook,) if setup.suite == TOO_OLD.suite else ()
-    proof.site(operator, inventory(["c1"], ["c1"]), ["c1"], (*UPGRADE, *refusal))
-    proof.site(operator, inventory(["c1"], ["a1"]), ["c1", "a1"], OPERATIONS)
+    more = ONLY_OLDEST if setup.suite == image.OLD_SUITE else ONLY_NEWEST
+    stories = (*OPERATIONS, *more, every_playbook_has_run_and_none_uses_a_deprecated_feature)
+    proof.site(operator, inventory(["c1"], ["c1"]), ["c1"], UPGRADE)
+    proof.site(operator, inventory(["c1"], ["a1"]), ["c1", "a1"], stories)
 
 
 def the_servers_are_hardened(proof: Any) -> str:
@@ -112,6 +115,9 @@ def an_older_ansible_is_refused_by_every_playbook(proof: Any) -> None:
 
 def bare_servers_give_their_first_answer(proof: Any) -> None:
     proof.operator.unpack(proof.tarballs[1])
+    for node, unit in (("c1", "izar-controller"), ("a1", "izar-agent")):
+        drop_in = f"/etc/systemd/system/{unit}.service.d/starts.conf"
+        proof.servers.sh(node, f"install -D -m 644 /dev/stdin {drop_in}", stdin=ONE_START_A_DAY)
     proof.operator.play("check_ansible")
     proof.operator.play("site")
     deploy(proof)
@@ -141,6 +147,17 @@ def a_backup_is_restored(proof: Any) -> None:
     answers(proof)
 
 
+def certificates_are_renewed(proof: Any) -> None:
+    def installed() -> set[str]:
+        shown = "sha256sum /etc/izar/pki/node.pem; systemctl show -P InvocationID izar-controller izar-agent | grep ."
+        return {line for node in ("c1", "a1") for line in proof.servers.sh(node, shown).splitlines()}
+
+    before = installed()
+    proof.operator.play("rotate_certs", ACCEPT, "-e pki_revoke=true")
+    proof.need(not before & installed(), "a daemon still has its old certificate")
+    answers(proof)
+
+
 def a_new_agent_takes_over_from_one_that_is_removed(proof: Any) -> None:
     add(proof, "a2", inventory(["c1"], ["a1", "a2"]))
     proof.operator.play("remove_node", "-e node=a1")
@@ -155,14 +172,9 @@ def two_controllers_are_added(proof: Any) -> None:
     proof.need(members(proof) == {*CONTROLLERS}, f"the members are {members(proof)}")
 
 
-def certificates_are_renewed(proof: Any) -> None:
-    def installed() -> set[str]:
-        shown = "sha256sum /etc/izar/pki/node.pem; systemctl show -P InvocationID izar-controller izar-agent | grep ."
-        return {line for node in ("c1", "a2") for line in proof.servers.sh(node, shown).splitlines()}
-
-    before = installed()
-    proof.operator.play("rotate_certs", "--limit c1,a2", ACCEPT, "-e pki_revoke=true")
-    proof.need(not before & installed(), "a daemon still has its old certificate")
+def a_controller_is_restarted_while_the_others_serve(proof: Any) -> None:
+    run = proof.operator.play("rotate_certs", "--limit c2")
+    proof.need(any("Restart it" in task for task in run.names()), f"changed: {run.names()}")
     answers(proof)
 
 
@@ -193,6 +205,7 @@ def inventory(controllers: list[str], agents: list[str]) -> str:
     site["vars"] |= {"ansible_user": hardened.USER, "agent_networks": hosts["a1"]["agent_networks"]}
     for group, nodes in (("controllers", controllers), ("agents", agents)):
         groups[group] = {"hosts": {node: hosts[node] for node in nodes}}
+    groups["monitoring"] = {"hosts": {"a1": {}} if "a1" in agents else {}}
     return json.dumps({"all": site})
 
 
@@ -241,9 +254,9 @@ OPERATIONS = (
     the_pepper_is_replaced,
     the_master_key_is_replaced,
     a_backup_is_restored,
-    a_new_agent_takes_over_from_one_that_is_removed,
-    two_controllers_are_added,
     certificates_are_renewed,
-    a_controller_is_removed,
-    every_playbook_has_run_and_none_uses_a_deprecated_feature,
+    a_new_agent_takes_over_from_one_that_is_removed,
 )
+ONLY_OLDEST = (an_older_ansible_is_refused_by_every_playbook,)
+# The other tests on servers have several controllers, with ansible-core 2.14.
+ONLY_NEWEST = (two_controllers_are_added, a_controller_is_restarted_while_the_others_serve, a_controller_is_removed)

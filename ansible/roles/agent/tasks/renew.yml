@@ -90,6 +90,13 @@
         force: true
         follow: false
 
+    # The limit of five starts in five minutes is meant for crashes, but systemd also counts planned ones.
+    - name: Forget earlier starts
+      ansible.builtin.command: systemctl reset-failed izar-agent.service # noqa: command-instead-of-module
+      changed_when: false
+      # A unit that is not loaded has none.
+      failed_when: false
+
     - name: Start it
       ansible.builtin.systemd:
         name: izar-agent.service

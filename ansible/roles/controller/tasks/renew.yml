@@ -54,6 +54,13 @@
         force: true
         follow: false
 
+    # The limit of five starts in five minutes is meant for crashes, but systemd also counts planned ones.
+    - name: Forget earlier starts
+      ansible.builtin.command: systemctl reset-failed izar-controller.service # noqa: command-instead-of-module
+      changed_when: false
+      # A unit that is not loaded has none.
+      failed_when: false
+
     - name: Restart it
       ansible.builtin.systemd:
         name: izar-controller.service

@@ -178,6 +178,13 @@
           {{ controller_state }}/controller.*. The result here: {{ controller_restored.stdout }}
         quiet: true
 
+    # The limit of five starts in five minutes is meant for crashes, but systemd also counts planned ones.
+    - name: Forget earlier starts
+      ansible.builtin.command: systemctl reset-failed izar-controller.service # noqa: command-instead-of-module
+      changed_when: false
+      # A unit that is not loaded has none.
+      failed_when: false
+
     - name: Start the controller
       ansible.builtin.systemd:
         name: "{{ item }}"
