@@ -1,4 +1,4 @@
-"""Reads every task for two mistakes that ansible-core 2.14 forgives and 2.19 does not."""
+"""Reads the playbooks and roles for mistakes that show only with some versions of ansible-core."""
 
 import pathlib
 import re
@@ -31,6 +31,14 @@ def having(keyword):
 
 
 class Portability(unittest.TestCase):
+    def test_every_playbook_begins_with_the_check_of_the_version(self):
+        check = ANSIBLE / "playbooks/check_ansible.yml"
+        others = set(check.parent.glob("*.yml")) - {check}
+        self.assertTrue(others)
+        for file in others:
+            first = yaml.safe_load(file.read_text())[0]
+            self.assertEqual(first.get("ansible.builtin.import_playbook"), check.name, file.name)
+
     def test_every_delegated_task_has_a_host_even_when_it_is_skipped(self):
         """2.19 evaluates `delegate_to` before `when`, and refuses a host that is undefined or empty."""
         tasks = having("delegate_to")
