@@ -80,6 +80,8 @@ class Failure(Exception):
 class Testbed(contextlib.ExitStack):
     """Leaving the `with` block stops the daemons and removes the folder."""
 
+    timeout_s = TIMEOUT_S
+
     def __init__(self) -> None:
         super().__init__()
         self.folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="izar-released-")))
@@ -145,7 +147,7 @@ class Testbed(contextlib.ExitStack):
 
     def until(self, what: str, condition: Callable[[], T | None]) -> T:
         """Waits until `condition` returns something true. Gives up at once if a daemon has ended."""
-        deadline = time.monotonic() + TIMEOUT_S
+        deadline = time.monotonic() + self.timeout_s
         retried: tuple[type[Exception], ...] = (Failure, *NETWORK_ERRORS)
         while True:
             reason = "it did not happen"
@@ -156,7 +158,7 @@ class Testbed(contextlib.ExitStack):
                 reason = str(error)
             for node, daemon in self.daemons.items():
                 assert daemon.poll() is None, f"{node} ended:\n{(self.folder / f'{node}.log').read_text()[-2000:]}"
-            assert time.monotonic() < deadline, f"waited {TIMEOUT_S} s for {what}: {reason}"
+            assert time.monotonic() < deadline, f"waited {self.timeout_s} s for {what}: {reason}"
             time.sleep(0.2)
 
     def wait_for_quorum(self, node: str) -> None:
@@ -184,7 +186,7 @@ class Testbed(contextlib.ExitStack):
 
     def run(self, *line: str | Path) -> str:
         done = subprocess.run(
-            line, cwd=self.folder, env=self.environment, capture_output=True, text=True, timeout=TIMEOUT_S
+            line, cwd=self.folder, env=self.environment, capture_output=True, text=True, timeout=self.timeout_s
         )
         if done.returncode != 0:
             raise Failure(f"{shlex.join(map(str, line))}: {done.stderr}{done.stdout}")
