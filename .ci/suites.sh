@@ -279,7 +279,7 @@ suite_open_webui() {
     counted tests/clients/run --izar "$programs/izar" open-webui
 }
 
-pieces_engines() { echo clients faults vllm checks; }
+pieces_engines() { echo clients faults vllm checks imports; }
 suite_engines() {
     need ip iproute2
     need_programs

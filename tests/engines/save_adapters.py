@@ -19,7 +19,10 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "f16-bin": {},
     "some-layers": {"target_modules": ["q_proj", "v_proj"], "layers_to_transform": [0, 2]},
     "rslora": {"use_rslora": True},
-    "patterns": {"rank_pattern": {"q_proj": 2, "1.mlp.up_proj": 7}, "alpha_pattern": {"v_proj": 3, "^model.layers.2.mlp.up_proj": 30}},
+    "patterns": {
+        "rank_pattern": {"q_proj": 2, "1.mlp.up_proj": 7},
+        "alpha_pattern": {"v_proj": 3, "^model.layers.2.mlp.up_proj": 30},
+    },
     "mica": {"init_lora_weights": "mica"},
     "pissa": {"init_lora_weights": "pissa"},
     "dora": {"use_dora": True},

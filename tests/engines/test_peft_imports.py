@@ -37,7 +37,11 @@ class PeftImports(test_adapter_imports.Importing):
         return subprocess.check_output([cls.python, ROOT / "tests/engines/save_adapters.py", *words])
 
     def distance(self, model, expected):
-        answer = self.call("POST", "/v1/completions", json={"model": model, "prompt": TOKENS, "max_tokens": 1, "logprobs": 5, "temperature": 0})
+        answer = self.call(
+            "POST",
+            "/v1/completions",
+            json={"model": model, "prompt": TOKENS, "max_tokens": 1, "logprobs": 5, "temperature": 0},
+        )
         # Tokens with the same text share an entry.
         top = answer.json()["choices"][0]["logprobs"]["top_logprobs"][0].values()
         return max(min(abs(ours - theirs) for theirs in expected) for ours in top)

@@ -82,7 +82,9 @@ class Importing(Cluster):
     def serve_wide(cls, layers, width):
         model = shutil.copytree(LLAMA, cls.folder / "wide")
         config = json.loads((LLAMA / "config.json").read_text())
-        (model / "config.json").write_text(json.dumps(config | {"intermediate_size": width, "num_hidden_layers": layers}))
+        (model / "config.json").write_text(
+            json.dumps(config | {"intermediate_size": width, "num_hidden_layers": layers})
+        )
         write_tensors(model / "model.safetensors", llama_shapes(layers, width), "BF16")
         cls.izar(f"models import {model} --name wide")
         shutil.rmtree(model)
@@ -96,7 +98,9 @@ class Importing(Cluster):
         return folder
 
     def tune(self, *words, status=0):
-        done = subprocess.run([IZAR, "--json", "tune", *words, "--ready-file", self.file], capture_output=True, text=True)
+        done = subprocess.run(
+            [IZAR, "--json", "tune", *words, "--ready-file", self.file], capture_output=True, text=True
+        )
         self.assertEqual(done.returncode, status, done.stderr)
         return done
 
@@ -194,7 +198,11 @@ class Imports(Importing):
 
         folder = self.adapter(lora_shapes())
         start = (folder / WEIGHTS).read_bytes()[:-4]
-        for end, cause in ((b"", "truncated"), (struct.pack("<f", math.nan), "not finite"), (struct.pack("<f", 1e6), "diverged")):
+        for end, cause in (
+            (b"", "truncated"),
+            (struct.pack("<f", math.nan), "not finite"),
+            (struct.pack("<f", 1e6), "diverged"),
+        ):
             (folder / WEIGHTS).write_bytes(start + end)
             check(folder, cause)
         self.assertEqual(self.stored_bytes(), before)
@@ -233,7 +241,9 @@ class Imports(Importing):
         page = (ROOT / "docs/reference/adapter-imports.md").read_text()
         code = re.search(r"(?s)```python\n(.*?)```", page)[1].replace("smollm2-135m", "llama")
         variables = {"OPENAI_BASE_URL": f"{self.endpoints[0]}/v1", "OPENAI_API_KEY": self.ready["key"]}
-        name = subprocess.check_output([sys.executable, "-c", code], cwd=self.folder, env=os.environ | variables, text=True)
+        name = subprocess.check_output(
+            [sys.executable, "-c", code], cwd=self.folder, env=os.environ | variables, text=True
+        )
         self.assertNotEqual(self.answer(name.split()[0]), self.answer("llama"))
 
 
@@ -249,7 +259,10 @@ class Large:
 
     def setUp(self):
         self.serve_wide(self.LAYERS, self.WIDTH)
-        until(lambda: any(one["name"] == "wide" and one["ready"] for one in self.izar("models list", -1)["deployments"]), 600)
+        until(
+            lambda: any(one["name"] == "wide" and one["ready"] for one in self.izar("models list", -1)["deployments"]),
+            600,
+        )
         self.source = self.adapter(lora_shapes(128, self.LAYERS, self.WIDTH), lora_alpha=256)
         self.size = (self.source / WEIGHTS).stat().st_size
         self.pids = [process["pid"] for process in self.controllers()]
@@ -259,7 +272,9 @@ class Large:
             Path(f"/proc/{pid}/clear_refs").write_text("5")
 
     def memory(self, field):
-        return [int(re.search(rf"{field}:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[1]) >> 10 for pid in self.pids]
+        return [
+            int(re.search(rf"{field}:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[1]) >> 10 for pid in self.pids
+        ]
 
     @contextlib.contextmanager
     def phase(self, name):
@@ -280,7 +295,8 @@ class Large:
                 ended.set()
             asking.result()
         grown = [peak - before for peak, before in zip(self.memory("VmHWM"), self.before, strict=True)]
-        print(f"{name}: {time.monotonic() - start:.0f} s, {len(seconds)} answers within {max(seconds):.2f} s, grown by {grown} MiB")
+        took = time.monotonic() - start
+        print(f"{name}: {took:.0f} s, {len(seconds)} answers within {max(seconds):.2f} s, grown by {grown} MiB")
         with self.subTest(name):
             self.assertLess(max(grown), 256)
 
