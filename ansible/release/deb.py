@@ -11,6 +11,8 @@ import re
 import subprocess
 import tempfile
 
+from architecture import DEBIAN
+
 SCRIPTS = pathlib.Path(__file__).resolve().parent / "debian"
 # Where the files of a release go; the first matching prefix wins. The others are left out.
 PLACES = (
@@ -50,7 +52,7 @@ Description: serves open language models from a cluster of servers
 """
 
 
-def pack(files, version, when, out, glibc):
+def pack(files, version, when, out, glibc, machine):
     """Writes the package and returns its path. `files`: (name in the release, content, executable)."""
     with tempfile.TemporaryDirectory(prefix="izar-deb-") as folder:
         root = pathlib.Path(folder) / "debian/izar"
@@ -65,8 +67,8 @@ def pack(files, version, when, out, glibc):
 
         # Debian sorts 1.0~rc1 before 1.0, and would read a hyphen as the start of a revision.
         version = version.replace("-", "~")
-        architecture = output("dpkg", "--print-architecture")
-        describe(root, version=version, architecture=architecture, depends=libraries(root, glibc))
+        architecture = DEBIAN[machine]
+        describe(root, version=version, architecture=architecture, depends=libraries(root, glibc, machine))
 
         for path in (root, *root.rglob("*")):
             if path.is_dir():
@@ -97,13 +99,17 @@ def describe(root, **fields):
         write(root / "DEBIAN" / script.name, script.read_bytes(), True)
 
 
-def libraries(root, glibc):
+def libraries(root, glibc, machine):
     """The packages and versions that the programs' symbols need."""
     # dpkg-shlibdeps works only in something that looks like a source package.
     write(root.parent / "control", b"Source: izar\n", False)
     (root / "DEBIAN").mkdir()
     programs = sorted((root / "usr/bin").iterdir())
-    said = output("dpkg-shlibdeps", "-O", "--warnings=0", *programs, cwd=root.parents[1])
+    environment = os.environ | {"DEB_HOST_ARCH": DEBIAN[machine]}
+    cross_libraries = f"-l/usr/{machine}-linux-gnu/lib"
+    said = output("dpkg-shlibdeps", "-O", "--warnings=0", cross_libraries, *programs, cwd=root.parents[1], env=environment)
+    # A cross-compiler's copies of the libraries have longer names than the packages on a server.
+    said = re.sub(rf":{DEBIAN[machine]}|-{DEBIAN[machine]}-cross", "", said)
     # It asks for 2.34, where the functions of libpthread moved into libc, even for programs that link both.
     return re.sub(r"libc6 \(>= .*?\)", f"libc6 (>= {glibc})", said.removeprefix("shlibs:Depends="))
 

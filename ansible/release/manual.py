@@ -4,6 +4,8 @@ import subprocess
 import tempfile
 from pathlib import Path
 
+import architecture
+
 COMPLETIONS = {
     "bash": "share/bash-completion/completions/izar",
     "fish": "share/fish/vendor_completions.d/izar.fish",
@@ -13,9 +15,10 @@ COMPLETIONS = {
 
 def files(izar: Path) -> list[tuple[str, bytes, bool]]:
     """Each file's name in the release, its content, and that it is not executable."""
-    found = {name: subprocess.check_output([izar, "completions", shell]) for shell, name in COMPLETIONS.items()}
+    start = architecture.command(izar)
+    found = {name: subprocess.check_output([*start, "completions", shell]) for shell, name in COMPLETIONS.items()}
     with tempfile.TemporaryDirectory(prefix="izar-man-") as folder:
-        subprocess.check_output([izar, "man-pages", folder])
+        subprocess.check_output([*start, "man-pages", folder])
         found |= {f"share/man/man1/{page.name}": page.read_bytes() for page in Path(folder).iterdir()}
     return [(name, content, False) for name, content in sorted(found.items())]
 

@@ -6,6 +6,8 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
+import architecture
+
 # That of RHEL 8 and Kylin V10.
 GLIBC = (2, 28)
 
@@ -30,7 +32,7 @@ def read(folder: Path, names: tuple[str, ...]) -> Programs:
     symbols = output("readelf", "--version-info", *(folder / name for name in names))
     glibc = max(re.findall(r"Name: GLIBC_([\d.]+)", symbols), key=numbers, default="2.0")
     # With all cards hidden, the agent names the reason why it cannot use one.
-    refusal = output(folder.absolute() / "izar-agent", "probe", "--kernels", "--device", "cuda:0")
+    refusal = output(*architecture.command(folder / "izar-agent"), "probe", "--kernels", "--device", "cuda:0")
     return Programs(glibc, cuda="device cuda:0: " in refusal and "built without" not in refusal)
 
 

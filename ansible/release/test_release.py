@@ -222,6 +222,21 @@ class Release(unittest.TestCase):
         self.assertIn("need glibc 2.30", newer.shortcomings()[0])
         self.assertEqual(build.requirements.Programs("2.9", cuda=True).shortcomings(), [])
 
+    def test_programs_of_another_architecture_than_the_release_s_are_refused(self):
+        mixed = self.folder / "mixed"
+        mixed.mkdir()
+        x86, arm, risc_v = (b"\x7fELF" + bytes(14) + bytes([machine, 0]) for machine in (62, 183, 243))
+        for headers, machine, refusal in (
+            ((x86, x86, arm), None, "izar-agent is built for aarch64, but the release is for x86_64"),
+            ((x86, x86, x86), "aarch64", "izar is built for x86_64, but the release is for aarch64"),
+            ((risc_v, risc_v, risc_v), None, "releases exist only for x86_64 and aarch64"),
+        ):
+            for name, header in zip(build.PROGRAMS, headers, strict=True):
+                (mixed / name).write_bytes(header)
+            with self.assertRaisesRegex(build.Refused, refusal):
+                build.release(mixed, mixed / "out", self.key, machine=machine)
+        self.assertFalse((mixed / "out").exists())
+
     def test_a_missing_key_says_how_to_make_one(self):
         with self.assertRaisesRegex(build.Refused, "ssh-keygen -t ed25519"):
             build.release(self.programs, self.folder / "four", self.folder / "nowhere")
