@@ -16,6 +16,10 @@ MOCK = [sys.executable, "-B", str(ROOT / "tests/engines/mock.py")]
 class Agent:
     """One more agent for the `izar dev` in `cluster`, with simulated GPUs."""
 
+    # A command that runs the agent elsewhere, and the controllers' address as seen from there.
+    wrapper: tuple[str, ...] = ()
+    controllers = "127.0.0.1"
+
     def __init__(
         self, cluster: Path, name: str, engines: str, gpus: int = 0, env: dict[str, str] | None = None
     ) -> None:
@@ -26,6 +30,7 @@ class Agent:
         identity = ["--cluster", "dev", "--site", "local", "--role", "agent", "--node", name]
         subprocess.check_output([str(IZAR), "pki", "issue", "--dir", pki, "--out", pki, *identity])
         settings = (cluster / "a1/agent.toml").read_text().replace("/a1", f"/{name}").replace('"a1"', f'"{name}"')
+        settings = settings.replace("127.0.0.1", self.controllers)
         self.happen(f"host {name}\ngpus {gpus}")
         if gpus:
             settings += f'[gpu]\nnvml = "{IZAR.with_name("libizar_fake_nvml.so")}"\nkernel_log = "/dev/null"\n'
@@ -37,7 +42,7 @@ class Agent:
         variables = {**os.environ, "IZAR_FAKE_NVML": str(self.folder / "gpus"), "MOCK_LOG": str(self.folder)}
         variables |= self.env
         with (self.folder / "log").open("a") as log:
-            self.process = subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stderr=log)
+            self.process = subprocess.Popen([*self.wrapper, *command], env=variables, stdin=subprocess.PIPE, stderr=log)
 
     def stop(self) -> None:
         self.process.communicate(timeout=60)
