@@ -9,7 +9,7 @@
 
 # Those before `tests` compile nothing, and run beside its build. The last two are built ahead.
 DEFAULT_SUITES=(units lint alerts dependencies workflows translations docs runner tests manual guides chaos cuda clippy)
-LONG_SUITES=(slow long-guides clients simulation fuzz memory llama open-webui engines objects playbooks operators alert-faults sites upgrade install bare-metal containers kubernetes gpu cuda-release gpu-servers)
+LONG_SUITES=(slow long-guides clients simulation fuzz memory llama open-webui engines objects playbooks operators alert-faults sites upgrade install bare-metal limits containers kubernetes gpu cuda-release gpu-servers)
 # These need more of the internet than the package registries.
 ONLINE_SUITES=(advisories)
 # These need neither crates nor room for a build.
@@ -279,7 +279,7 @@ suite_open_webui() {
     counted tests/clients/run --izar "$programs/izar" open-webui
 }
 
-pieces_engines() { echo clients faults vllm checks imports; }
+pieces_engines() { echo clients faults vllm two-servers checks imports; }
 suite_engines() {
     need ip iproute2
     need_programs
@@ -386,6 +386,15 @@ suite_bare_metal() {
     [ -z "$long" ] || form=()
     [[ $1 != ansible-* ]] || form=(--ansible "${1#ansible-}")
     tests/deploy/bare_metal/prove --bin "$programs" "${form[@]}" || missed
+}
+
+suite_limits() {
+    need qemu-system-x86_64 qemu-system-x86
+    need mkfs.ext4 e2fsprogs
+    [ -e /usr/share/keyrings/debian-archive-keyring.gpg ] || install_packages debian-archive-keyring
+    need_programs
+    step "limits"
+    IZAR=$programs/izar counted tests/run --strict python tests/deploy/limits/test_verdicts.py
 }
 
 suite_containers() {

@@ -256,6 +256,15 @@ class Playbooks(unittest.TestCase):
             self.assertEqual(status != 0, bool(refusal), said)
             self.assertIn(refusal, said)
 
+    def test_limits_that_are_not_in_force_only_warn(self):
+        # The script itself is tested in tests/deploy/limits.
+        self.izar(r"grep -q systemd-run && printf 'files\tenforced\nnetwork\tignored\treboot\n'; exit 1", name="bash")
+        look = {"ansible.builtin.include_role": {"name": "base", "tasks_from": "limits"}}
+        status, said = self.role(inventory({"c1": {}}, {}), "c1", look, words=["--check"])
+        self.assertEqual((status, said.count("WARNING c1")), (0, 2), said)
+        self.assertIn("WARNING c1: network: ignored. Remedy: reboot", said)
+        self.assertIn("limits could not be tested", said)
+
     def test_a_slow_login_is_not_taken_for_a_wrong_clock(self):
         hosts = inventory({"c1": {}}, {}, **self.release())
         look = {"ansible.builtin.include_role": {"name": "base", "tasks_from": "preflight"}}
