@@ -19,6 +19,8 @@ model:
   maxBatchSize: 32
   # More options for `izar models deploy`, such as "--quant int8".
   options: ""
+  # Helm waits for the import, and fails if the model or its options are refused.
+  wait: true
 
 # There are always three controllers.
 controller:
@@ -47,6 +49,16 @@ controller:
     limits: {memory: 4Gi}
   nodeSelector: {}
   tolerations: []
+  # true: never two controllers on one node, so three nodes are needed. false: separate nodes if possible.
+  # Set it for production, before the first installation: local volumes keep pods where they have started.
+  separateNodes: false
+  # For zones or racks, as in a pod. Without a labelSelector, a constraint counts the controllers:
+  # [{topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: DoNotSchedule}].
+  topologySpreadConstraints: []
+  # As in a pod. It applies in addition to separateNodes.
+  affinity: {}
+  # An existing PriorityClass. Empty: the cluster's default.
+  priorityClassName: ""
 
 agent:
   # Each runs one replica of the model, and needs a certificate (IZAR_AGENTS when the secrets were created).
@@ -69,6 +81,11 @@ agent:
     limits: {memory: 16Gi}
   nodeSelector: {}
   tolerations: []
+  # These four work as for controllers.
+  separateNodes: false
+  topologySpreadConstraints: []
+  affinity: {}
+  priorityClassName: ""
 
 # The API, on port 8443.
 service:

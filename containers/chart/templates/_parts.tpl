@@ -5,7 +5,7 @@ app.kubernetes.io/instance: {{ (first .).Release.Name }}
 app.kubernetes.io/component: {{ last . }}
 {{- end }}
 
-{{/* What the pods of both components have in common. Takes (list $ "controller"). */}}
+{{/* What all pods have in common. Takes (list $ "controller"). */}}
 {{- define "izar.pod" -}}
 {{- $root := first . -}}
 {{- $values := get $root.Values (last .) -}}
@@ -14,6 +14,9 @@ enableServiceLinks: false
 imagePullSecrets: {{ toJson $root.Values.imagePullSecrets }}
 nodeSelector: {{ toJson $values.nodeSelector }}
 tolerations: {{ toJson $values.tolerations }}
+{{- with $values.priorityClassName }}
+priorityClassName: {{ quote . }}
+{{- end }}
 securityContext:
   runAsNonRoot: true
   runAsUser: 10001
@@ -22,14 +25,31 @@ securityContext:
   # Otherwise every start makes the private data readable by the group.
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
-affinity:
-  podAntiAffinity:
-    preferredDuringSchedulingIgnoredDuringExecution:
-      - weight: 100
-        podAffinityTerm:
-          topologyKey: kubernetes.io/hostname
-          labelSelector:
-            matchLabels: {{- include "izar.labels" . | nindent 14 }}
+{{- end }}
+
+{{/* How a component's pods spread. Its own anti-affinity is added to the operator's. Takes (list $ "controller"). */}}
+{{- define "izar.placement" -}}
+{{- $values := get (first .).Values (last .) -}}
+{{- if not (has (kindOf $values.separateNodes) (list "bool" "invalid")) -}}
+  {{- fail (printf "%s.separateNodes is true or false, without quotes" (last .)) -}}
+{{- end -}}
+{{- $siblings := dict "matchLabels" (include "izar.labels" . | fromYaml) -}}
+{{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $siblings -}}
+{{- $kind := "requiredDuringSchedulingIgnoredDuringExecution" -}}
+{{- if not $values.separateNodes -}}
+  {{- $kind = "preferredDuringSchedulingIgnoredDuringExecution" -}}
+  {{- $term = dict "weight" 100 "podAffinityTerm" $term -}}
+{{- end -}}
+{{- $affinity := $values.affinity | default dict | deepCopy -}}
+{{- $apart := $affinity.podAntiAffinity | default dict -}}
+{{- $_ := set $apart $kind (append (get $apart $kind | default list) $term) -}}
+affinity: {{ set $affinity "podAntiAffinity" $apart | toJson }}
+{{- with $values.topologySpreadConstraints }}
+topologySpreadConstraints:
+  {{- range . }}
+  - {{ set (deepCopy .) "labelSelector" (.labelSelector | default $siblings) | toJson }}
+  {{- end }}
+{{- end }}
 {{- end }}
 
 {{- define "izar.container" -}}
@@ -46,6 +66,32 @@ securityContext:
   value: {{ quote .Values.cluster }}
 - name: IZAR_CONTROLLERS
   value: {{ .Release.Name }}-c1 {{ .Release.Name }}-c2 {{ .Release.Name }}-c3
+{{- end }}
+
+{{/* What the last controller deploys. */}}
+{{- define "izar.model" -}}
+{{- $model := .Values.model -}}
+- name: MODEL_PATH
+  value: {{ quote $model.path }}
+- name: MODEL_NAME
+  value: {{ quote $model.name }}
+- name: MAX_BATCH_SIZE
+  value: {{ quote $model.maxBatchSize }}
+- name: MODEL_REPLICAS
+  value: {{ quote .Values.agent.replicas }}
+- name: MODEL_OPTIONS
+  value: "{{ if and .Values.agent.gpus $model.path (not (contains "--device" (toString $model.options))) }}--device cuda:0 {{ end }}{{ $model.options }}"
+{{- end }}
+
+{{/* Tells the result for these settings from that of a pod which is about to be replaced. */}}
+{{- define "izar.modelChecksum" -}}
+- name: IZAR_MODEL_CHECKSUM
+  value: {{ include "izar.model" . | sha256sum | quote }}
+{{- end }}
+
+{{/* Empty if model.wait is false. With `--reuse-values`, it may have no default. */}}
+{{- define "izar.waitsForModel" -}}
+{{- if ne (toString .Values.model.wait) "false" }}yes{{ end -}}
 {{- end }}
 
 {{- define "izar.mounts" -}}

@@ -36,6 +36,7 @@ spec:
       {{- end }}
     spec:
       {{- include "izar.pod" (list $ "agent") | nindent 6 }}
+      {{- include "izar.placement" (list $ "agent") | nindent 6 }}
       {{- with $agent.runtimeClassName }}
       runtimeClassName: {{ quote . }}
       {{- end }}

@@ -14,6 +14,10 @@ metadata:
   labels: {{- include "izar.labels" (list $ "controller") | nindent 4 }}
 data:
   values.toml: {{ quote $controller.config }}
+  {{- if include "izar.waitsForModel" . }}
+  # When this changes, a failed import is tried again, without a new pod.
+  helm-revision: {{ quote .Release.Revision }}
+  {{- end }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -25,7 +29,7 @@ spec:
   serviceName: {{ .Release.Name }}-controller
   # A new controller waits for all the others, so they must start together. Updates still go one at a time.
   podManagementPolicy: Parallel
-  # Longer than a new pod counts as ready only to be reached (`knocks` in izar-container).
+  # Time for all nodes to reconnect, and longer than the effect of `must_attract_old_peers` in izar-container.
   minReadySeconds: 20
   selector:
     matchLabels: {{- include "izar.labels" (list $ "controller") | nindent 6 }}
@@ -38,6 +42,7 @@ spec:
         checksum/config: {{ sha256sum $controller.config | quote }}
     spec:
       {{- include "izar.pod" (list $ "controller") | nindent 6 }}
+      {{- include "izar.placement" (list $ "controller") | nindent 6 }}
       terminationGracePeriodSeconds: {{ add $controller.noticeSeconds $controller.drainSeconds 30 }}
       {{- with $backup.restore }}
       initContainers:
@@ -56,16 +61,10 @@ spec:
           args: [controller]
           env:
             {{- include "izar.env" . | nindent 12 }}
-            - name: MODEL_PATH
-              value: {{ quote $model.path }}
-            - name: MODEL_NAME
-              value: {{ quote $model.name }}
-            - name: MAX_BATCH_SIZE
-              value: {{ quote $model.maxBatchSize }}
-            - name: MODEL_REPLICAS
-              value: {{ quote .Values.agent.replicas }}
-            - name: MODEL_OPTIONS
-              value: "{{ if and .Values.agent.gpus $model.path (not (contains "--device" (toString $model.options))) }}--device cuda:0 {{ end }}{{ $model.options }}"
+            {{- include "izar.model" . | nindent 12 }}
+            {{- if include "izar.waitsForModel" . }}
+            {{- include "izar.modelChecksum" . | nindent 12 }}
+            {{- end }}
             - name: IZAR_NOTICE_S
               value: {{ quote $controller.noticeSeconds }}
             - name: IZAR_DRAIN_S
@@ -79,7 +78,7 @@ spec:
             - {name: quic, containerPort: 7443, protocol: UDP}
             - {name: tripwire, containerPort: 7443, protocol: TCP}
           # A controller listens only once it has the cluster's state, and copying that may take hours. So it must
-          # answer only if it has answered since its start. A startup probe would hold back `knocks` in izar-container.
+          # answer only if it has answered since its start.
           livenessProbe:
             exec:
               command:

@@ -70,12 +70,12 @@ class Pod:
             docker("run", "--detach", *self.arguments(container))
 
     def stop(self):
-        """Deletes the pod gracefully; returns the exit status of its main container."""
+        """Deletes the pod gracefully; returns the highest exit status of its containers."""
         if hook := self.main.get("lifecycle", {}).get("preStop"):
             self.exec(*hook["exec"]["command"])
         containers = [self.container(container) for container in self.spec["containers"]]
         docker("stop", "-t", self.spec["terminationGracePeriodSeconds"], *containers)
-        status = int(docker("wait", self.container()))
+        status = max(map(int, docker("wait", *containers).split()))
         self.remove()
         return status
 

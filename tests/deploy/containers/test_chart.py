@@ -21,11 +21,20 @@ from store import PLACE, Store
 
 CHART = str(CONTAINERS / "chart")
 MODELS = {"hostPath": {"path": str(MODEL)}}
+REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
+NO_DATABASE = {"topologyKey": "rack", "labelSelector": {"matchLabels": {"app": "database"}}}
+PLACEMENT = {
+    "separateNodes": True,
+    "topologySpreadConstraints": [{"topologyKey": "rack", "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}],
+    "affinity": {"podAntiAffinity": {REQUIRED: [NO_DATABASE]}},
+    "priorityClassName": "high",
+}
 # Every optional part of the templates.
 EVERYTHING = {
     "model": {"path": "/models/m.gguf", "volume": {"persistentVolumeClaim": {"claimName": "m"}}, "maxBatchSize": 64},
     "controller": {"clusterIPs": ["10.0.0.1", "10.0.0.2", "10.0.0.3"], "extraSecrets": ["x"], "storageClass": "ssd"},
     "agent": {
+        **PLACEMENT,
         "gpus": 2,
         "resources": {"limits": {"memory": "64Gi"}},
         "runtimeClassName": "nvidia",
@@ -57,7 +66,7 @@ class Templates(unittest.TestCase):
             self.assertFalse(report["errors"], report)
 
     def test_objects_are_valid_for_old_and_new_kubernetes(self):
-        for values, count in (({}, 9), (EVERYTHING, 10)):
+        for values, count in (({}, 11), (EVERYTHING, 12), ({"model": {"wait": False}}, 9)):
             objects = render(values)
             self.assertEqual(len(objects), count)
             for one in objects.values():
@@ -93,6 +102,17 @@ class Templates(unittest.TestCase):
     def test_values_of_earlier_versions_are_enough(self):
         # With `helm upgrade --reuse-values`, newer values have no default.
         self.assertEqual(render({"agent": dict.fromkeys(("runtimeClassName", "config", "env"))}), render({}))
+        unset = dict.fromkeys(PLACEMENT)
+        self.assertEqual(render({"controller": unset, "agent": unset, "model": {"wait": None}}), render({}))
+
+    def test_an_operators_anti_affinity_does_not_replace_separate_nodes(self):
+        objects = render({"controller": PLACEMENT})
+        statefulset = objects["StatefulSet", "izar-controller"]["spec"]
+        siblings = {"topologyKey": "kubernetes.io/hostname", "labelSelector": statefulset["selector"]}
+        affinity = statefulset["template"]["spec"]["affinity"]
+        self.assertEqual(affinity, {"podAntiAffinity": {REQUIRED: [NO_DATABASE, siblings]}})
+        # It must fit beside three controllers on three nodes.
+        self.assertEqual(objects["Job", "izar-model"]["spec"]["template"]["spec"]["affinity"], {})
 
     def test_the_model_s_options_may_name_the_device(self):
         options = "--device cuda --split auto"
@@ -116,6 +136,8 @@ class Templates(unittest.TestCase):
     def test_values_that_cannot_work_are_named(self):
         with self.assertRaisesRegex(helm.HelmError, "model.volume is not"):
             render({"model": {"path": "/models/m.gguf"}})
+        with self.assertRaisesRegex(helm.HelmError, "agent.separateNodes is true or false"):
+            render({"agent": {"separateNodes": "false"}})
         with self.assertRaisesRegex(helm.HelmError, "three addresses"):
             render({"controller": {"clusterIPs": ["10.0.0.1"]}})
         with self.assertRaisesRegex(helm.HelmError, "must be s3://"):
@@ -130,6 +152,17 @@ class Templates(unittest.TestCase):
         self.assertNotIn("no effect", notes(EVERYTHING))
         slips = {"agent": {"gpu": 1}, "backups": {"to": PLACE}, "controller": {"replicas": 5}}
         self.assertIn("spelling: agent.gpu, backups, controller.replicas\n", notes(slips))
+
+
+class Stopping(unittest.TestCase):
+    def test_a_service_that_still_waits_for_controllers_stops_with_success(self):
+        variables = ("--env=IZAR_CONTROLLERS=absent", "--env=IZAR_NODE=n1", f"--env=IZAR_BACKUP_TO={PLACE}")
+        for service in ("controller", "agent", "backup"):
+            container = docker("run", "--detach", "--network=none", *variables, IMAGE, service)
+            self.addCleanup(docker, "rm", "--force", container)
+            until("it waits", lambda: "sleep" in docker("top", container))  # noqa: B023 - called at once
+            docker("stop", "-t", 30, container)
+            self.assertEqual(docker("wait", container), "0", service)
 
 
 class Pods(unittest.TestCase):
@@ -199,6 +232,7 @@ class Pods(unittest.TestCase):
         self.assertFalse(any(map(self.api.is_ready, self.api.origins)))
         console = self.api.get(self.api.origins[0], "/console")
         self.assertIn("https://c2.example", console.headers["Content-Security-Policy"])
+        self.assertIn("<title>The Izar manual", self.api.get(self.api.origins[0], "/manual/").text)
 
     def the_first_updated_pod_corrects_the_model(self):
         self.apply(model={"maxBatchSize": 9, "volume": MODELS})

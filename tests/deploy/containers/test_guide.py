@@ -42,7 +42,8 @@ class Guide(Reader):
 
     def prepare(self):
         # test_compose.py changes the release's copy meanwhile.
-        self.do(f"tar -xzf {FOLDER}/izar-*.tar.gz --strip-components=1 --wildcards '*/'{{bin,containers,ansible}}")
+        parts = "'*/'{bin,share,containers,ansible}"
+        self.do(f"tar -xzf {FOLDER}/izar-*.tar.gz --strip-components=1 --wildcards {parts}")
         ports = {f"IZAR_PORT_{number}": str(port) for number, port in enumerate(free_ports(3), 1)}
         self.variables |= {"COMPOSE_PROJECT_NAME": PROJECT, "IZAR_IMAGE": IMAGE, "IZAR_NET": NET, **ports}
         # pip needs them if this machine reaches PyPI through a proxy.
@@ -71,6 +72,7 @@ class Guide(Reader):
     def check_cuda_image(self):
         """The simulated card takes the place of the driver, which NVIDIA's container toolkit would add."""
         self.do(f"docker run --rm -w /opt/cuda {CUDA_IMAGE} ls -L lib/lib{{nvrtc,nccl}}.so include/cuda_fp16.h")
+        self.do(f"docker run --rm {CUDA_IMAGE} ls /usr/local/share/izar/manual/index.html")
         subprocess.run([ROOT / "tests/gpu/simulate", "true"], check=True)
         card = f"-v {ROOT}/target/gpu/lib/libcuda.so:/usr/lib/libcuda.so.1:ro -e FAKE_CARDS=A100:80:81920"
         card += " -e FAKE_VERSION=12090 -e IZAR_CARD_TIMEOUT_S=3600"

@@ -50,6 +50,9 @@ admin.socket = "/run/izar/admin.sock"
 END
 systemctl enable --now izar-controller izar-agent
 """
+READ_MANUAL = """SSL_CERT_FILE=/etc/izar/pki/ca.pem python3 -c '
+from urllib.request import urlopen
+print(urlopen("https://127.0.0.1:8443/manual/").read())'"""
 
 
 def sh(script, user="root"):
@@ -90,6 +93,7 @@ class Package(unittest.TestCase):
         sh(SET_UP)
         until("a deployment", lambda: sh("izar models import --echo --name echo && izar models deploy echo"))
         until("a replica", ready_replicas)
+        self.assertIn("<title>The Izar manual", sh(READ_MANUAL))
 
         def processes():
             return set(sh("systemctl show -P MainPID izar-controller izar-agent").split()) - {"0"}

@@ -5,6 +5,7 @@ import json
 import os
 import pathlib
 import subprocess
+import tempfile
 import time
 import uuid
 from collections.abc import Callable, Iterator
@@ -15,6 +16,9 @@ T = TypeVar("T")
 CHART = pathlib.Path(__file__).resolve().parents[3] / "containers/chart"
 SCRATCH = pathlib.Path(os.environ["SCRATCH"])
 IMAGE = "localhost/izar:test"
+# Those of the last release.
+OLD_IMAGE = "localhost/izar-old:test"
+OLD_CHART = SCRATCH / "old/containers/chart"
 # For any one step, on a busy machine.
 LIMIT_S = 1200
 # So that all pods fit on one small node.
@@ -60,9 +64,9 @@ def create(kind: str, name: str, api: str = "v1", **fields: Any) -> None:
     kubectl("create", "--filename", "-", stdin=json.dumps(manifest))
 
 
-def helm(action: str, values: dict[str, Any], *options: str) -> None:
+def helm(action: str, values: dict[str, Any], *options: str, chart: pathlib.Path = CHART) -> None:
     """Installs or upgrades the release `izar`."""
-    command = ("helm", action, "izar", str(CHART), "--namespace", "izar", "--values", "-", f"--timeout={LIMIT_S}s")
+    command = ("helm", action, "izar", str(chart), "--namespace", "izar", "--values", "-", f"--timeout={LIMIT_S}s")
     run(*command, *options, stdin=json.dumps(values))
 
 
@@ -92,12 +96,44 @@ def create_model_volume() -> pathlib.Path:
 
 def create_secrets() -> pathlib.Path:
     """Creates both Secrets. Returns the CA's certificate."""
-    folder = SCRATCH / "secrets"
+    folder = SCRATCH / f"secrets-{uuid.uuid4()}"
     hosts = "IZAR_API_HOSTS=izar izar.izar.svc"
     run("docker", "run", "--rm", "--user=0", "--volume", f"{folder}:/secrets", "--env", hosts, IMAGE, "secrets")
     for name in ("controllers", "agents"):
         kubectl("create", "secret", "generic", f"izar-{name}", f"--from-file={folder / name}")
     return folder / "ca/ca.pem"
+
+
+@contextlib.contextmanager
+def watching(field: str) -> Iterator[Callable[[], dict[str, list[str]]]]:
+    """Yields a function that returns every value that a field of the pods has had so far, by the pod's uid."""
+    output = f'--output=jsonpath={{.metadata.uid}} {{{field}}}{{"\\n"}}'
+    command = ("kubectl", "--namespace", "izar", "get", "pods", "--watch", output)
+    with tempfile.NamedTemporaryFile() as log, subprocess.Popen(command, stdout=log) as watch:
+
+        def history() -> dict[str, list[str]]:
+            assert watch.poll() is None, "the watch has ended"
+            values: dict[str, list[str]] = {}
+            for line in pathlib.Path(log.name).read_text().splitlines():
+                uid, _, value = line.partition(" ")
+                values.setdefault(uid, []).append(value)
+            return values
+
+        try:
+            until("the watch begins", history)
+            yield history
+        finally:
+            watch.kill()
+
+
+@contextlib.contextmanager
+def firewall(*rules: str) -> Iterator[None]:
+    """Puts iptables rules before the node's own, for the time of the block."""
+    with contextlib.ExitStack() as undo:
+        for rule in reversed(rules):
+            run("iptables", "--insert", *rule.split())
+            undo.callback(run, "iptables", "--delete", *rule.split())
+        yield
 
 
 @contextlib.contextmanager

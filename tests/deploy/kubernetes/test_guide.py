@@ -26,6 +26,8 @@ class Guide(Reader):
         self.save("small.json", json.dumps(dict.fromkeys(("controller", "agent"), {"resources": RESOURCES})))
         self.names = {
             "registry.example/izar:cuda": IMAGE,
+            # There is one node. test_placement.py has more.
+            "separateNodes: true": "separateNodes: false",
             "gpus: 1": "gpus: 0",
             "deepseek.gguf": "deepseek",
             "-f values.yaml": f"-f values.yaml -f small.json --timeout {LIMIT_S}s",
@@ -86,7 +88,8 @@ class Guide(Reader):
         self.do(self.quoted("kubectl -n izar create secret generic store-ca"))
         variables = re.sub(r"(\w+)=.*", lambda line: f"{line[1]}={store.environment[line[1]]}", self.block("AWS_"))
         self.save("backup.env", variables + self.quoted("SSL_CERT_FILE"))
-        self.save("values.yaml", f"{self.do('cat values.yaml')}\n{self.block('backup: ')}{self.quoted('controller: ')}")
+        values = self.do("cat values.yaml").replace("controller:", f"controller:\n  {self.quoted('extraSecrets: ')}")
+        self.save("values.yaml", f"{values}\n{self.block('backup: ')}")
         self.follow(until="backup list")
 
         self.names["NAME.izarbak"] = until("a backup", store.backups)[0].rpartition("/")[2]

@@ -1,4 +1,4 @@
-"""The chart in a real Kubernetes, with a real model: one installation, through deleted pods and upgrades."""
+"""The chart in a real Kubernetes: a new installation with a real model, and one that began with the last release."""
 
 import json
 import os
@@ -7,17 +7,22 @@ import unittest
 
 from cluster import (
     IMAGE,
+    OLD_CHART,
+    OLD_IMAGE,
     RESOURCES,
+    Failed,
     create,
     create_model_volume,
     create_secrets,
     create_volume,
+    firewall,
     get,
     helm,
     installation,
     kubectl,
     run,
     until,
+    watching,
 )
 from traffic import Traffic
 
@@ -35,6 +40,14 @@ VALUES = {
     "controller": {"resources": RESOURCES},
     "agent": {"resources": RESOURCES},
 }
+READY = '.status.conditions[?(@.type=="Ready")].status'
+# Between pods, only the ports that the guide names.
+GUIDE_FIREWALL = (
+    "FORWARD -t mangle -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT",
+    "FORWARD -t mangle -p udp -m multiport --dports 7443,7444 -j ACCEPT",
+    "FORWARD -t mangle -p tcp -m multiport --dports 7443,7445,8443 -j ACCEPT",
+    "FORWARD -t mangle -j DROP",
+)
 
 
 def izar(*arguments):
@@ -45,8 +58,17 @@ def deployment():
     return {one["name"]: one for one in izar("models", "list")["deployments"]}.get(MODEL, {})
 
 
+def status_of(pod):
+    return json.loads(kubectl("exec", pod, "--", "izar", "--json", "status"))
+
+
 def pod_ids():
-    return {pod["metadata"]["uid"] for pod in get("pods")["items"]}
+    return {pod["metadata"]["uid"] for pod in get("pods", "--selector=statefulset.kubernetes.io/pod-name")["items"]}
+
+
+def failed_probes(uid):
+    events = get("events", f"--field-selector=involvedObject.uid={uid}")["items"]
+    return sum(event["count"] for event in events if "has not rejoined" in event["message"])
 
 
 def is_rolled_out(statefulset):
@@ -81,11 +103,13 @@ class Kubernetes(unittest.TestCase):
         for _ in CONTROLLERS + AGENTS:
             create_volume()
         self.models = create_model_volume()
-        shutil.copytree(os.environ["MODEL"], self.models / "first")
 
     def test_a_model_serves_through_deleted_pods_and_upgrades(self):
         with installation():
-            self.controllers_whose_first_packets_went_nowhere_form_a_cluster()
+            # These flows are never redirected, as if they had begun before kube-proxy's rules.
+            with firewall("PREROUTING -t nat -p udp --sport 7443 -j ACCEPT"):
+                self.a_missing_model_fails_the_installation_but_controllers_are_ready()
+            self.the_next_upgrade_imports_it_without_new_pods()
             self.an_installed_model_answers_through_the_service()
             self.deleted_pods_fail_no_request()
             self.an_upgrade_of_all_pods_fails_no_request_and_imports_nothing()
@@ -94,21 +118,35 @@ class Kubernetes(unittest.TestCase):
             self.a_new_path_is_imported()
             self.a_new_installation_finds_all_that_was_stored()
 
-    def controllers_whose_first_packets_went_nowhere_form_a_cluster(self):
-        """The kernel remembers that these flows were not redirected, as if kube-proxy's rules had come late."""
-        rule = ("PREROUTING", "--table", "nat", "--protocol", "udp", "--sport", "7443", "--jump", "ACCEPT")
-        run("iptables", "--insert", *rule)
-        helm("install", VALUES)
-        until("all wait", lambda: all("does not answer" in kubectl("logs", pod) for pod in CONTROLLERS))
-        run("iptables", "--delete", *rule)
-        until("a leader", lambda: izar("status")["leader"])
+    def test_the_last_release_is_upgraded_behind_a_firewall(self):
+        with installation(), firewall(*GUIDE_FIREWALL):
+            self.an_upgrade_with_the_old_values_fails_no_request()
+            self.a_replaced_controller_is_ready_only_once_it_has_rejoined()
+            self.a_failed_import_fails_the_upgrade_but_no_request()
+            self.no_stopped_pod_is_failed()
+
+    def a_missing_model_fails_the_installation_but_controllers_are_ready(self):
+        with self.assertRaisesRegex(Failed, "the model was not deployed"):
+            helm("install", VALUES, "--wait")
+        self.assert_controllers_are_ready()
+        self.assertIn("check MODEL_PATH", kubectl("logs", CONTROLLERS[2]))
+
+    def the_next_upgrade_imports_it_without_new_pods(self):
+        shutil.copytree(os.environ["MODEL"], self.models / "first")
+        old = pod_ids()
+        upgrade({})
+        self.assertTrue(deployment())
+        self.assertEqual(pod_ids(), old)
 
     def an_installed_model_answers_through_the_service(self):
+        self.connect()
+        self.assertIn("Paris", self.traffic.answer())
+
+    def connect(self):
         key = until("a key", lambda: kubectl("exec", CONTROLLERS[0], "--", "izar-container", "key"))
         wait_until_whole()
         self.traffic = Traffic(self.ca, key, MODEL)
         self.addCleanup(self.traffic.http.close)
-        self.assertIn("Paris", self.traffic.answer())
 
     def deleted_pods_fail_no_request(self):
         # One second is too short for a drain.
@@ -169,7 +207,7 @@ class Kubernetes(unittest.TestCase):
 
         with self.traffic.during("upgrading the model"):
             upgrade({"model": {"path": "/models/second"}})
-            until("a new revision", lambda: deployment()["revision"] != old)
+            self.assertNotEqual(deployment()["revision"], old)
             wait_until_whole()
 
     def a_new_installation_finds_all_that_was_stored(self):
@@ -180,6 +218,55 @@ class Kubernetes(unittest.TestCase):
         wait_until_whole()
         self.assertIn("Paris", self.traffic.answer())
         self.assert_nothing_is_lost()
+
+    def an_upgrade_with_the_old_values_fails_no_request(self):
+        echo = {"name": MODEL, "volume": VALUES["model"]["volume"]}
+        helm("install", VALUES | {"image": OLD_IMAGE, "model": echo}, "--wait", chart=OLD_CHART)
+        self.connect()
+        old_level = izar("status")["level"]
+
+        with self.traffic.during("upgrading the last release"):
+            upgrade({"image": IMAGE})
+            self.assertEqual([status_of(pod)["rejoined"] for pod in CONTROLLERS], [True] * 3)
+            wait_until_whole()
+        until("a higher level", lambda: izar("status")["level"] > old_level)
+        self.assert_nothing_is_lost()
+
+    def a_replaced_controller_is_ready_only_once_it_has_rejoined(self):
+        # For such a project, /readyz needs no leader.
+        izar("projects", "set", "default", "--available", "true")
+        pod, *others = CONTROLLERS
+        service = get("service/izar-c1")["spec"]["clusterIP"]
+        sources = ",".join(get(f"pod/{other}")["status"]["podIP"] for other in others)
+
+        with watching(READY) as readiness, firewall(f"PREROUTING -t raw -s {sources} -d {service} -j DROP"):
+            kubectl("delete", f"pod/{pod}")
+            until("agents reach it", lambda: any(agent["connected"] for agent in status_of(pod)["agents"]))
+            uid = get(f"pod/{pod}")["metadata"]["uid"]
+            until("the kubelet has asked often", lambda: failed_probes(uid) >= 10)
+            self.assertNotIn("True", readiness()[uid])
+        self.assert_controllers_are_ready()
+        self.assertTrue(status_of(pod)["rejoined"])
+
+    def a_failed_import_fails_the_upgrade_but_no_request(self):
+        (self.models / "broken.gguf").write_text("no model")
+        # The next step needs the containers for backups, but no store.
+        store = ("AWS_ENDPOINT_URL=https://127.0.0.1:1", "AWS_ACCESS_KEY_ID=test", "AWS_SECRET_ACCESS_KEY=test")
+        kubectl("create", "secret", "generic", "izar-backup", *(f"--from-literal={one}" for one in store))
+        with self.traffic.during("a failed import"), self.assertRaisesRegex(Failed, "the model was not deployed"):
+            upgrade({"model": {"path": "/models/broken.gguf"}, "backup": {"to": "s3://backups/izar"}})
+        self.assert_controllers_are_ready()
+        wait_until_whole()
+
+    def no_stopped_pod_is_failed(self):
+        pods = pod_ids()
+        with watching(".status.phase") as phases:
+            run("helm", "uninstall", "izar", "--namespace", "izar")
+            until("all have ended", lambda: all(phases().get(uid, ["Running"])[-1] != "Running" for uid in pods))
+            self.assertEqual([phases()[uid][-1] for uid in pods], ["Succeeded"] * 5)
+
+    def assert_controllers_are_ready(self):
+        until("controllers are ready", lambda: kubectl("wait", "--for=condition=Ready", "pods", *CONTROLLERS))
 
     def assert_nothing_is_lost(self):
         self.assertTrue(self.traffic.files)
