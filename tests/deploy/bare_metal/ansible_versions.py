@@ -192,7 +192,7 @@ def every_playbook_has_run_and_none_uses_a_deprecated_feature(proof: Any) -> Non
 
 def download(proof: Any, setup: Setup, folder: str) -> None:
     """Installs Ansible from here, because the control node has no route to PyPI."""
-    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--only-binary=:all:"]
+    pip = [sys.executable, "-m", "pip", "install", "-q", "--no-compile", "--no-warn-conflicts", "--only-binary=:all:"]
     target = [f"--python-version={setup.python}", f"--target={proof.servers.shared / folder}"]
     # pip chooses dependencies for the Python that it runs under, and an older one needs more.
     subprocess.run([*pip, *target, *setup.pip_arguments, "typing-extensions"], check=True)
