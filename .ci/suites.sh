@@ -172,13 +172,14 @@ suite_slow() {
     counted tests/run --strict slow "$1"
 }
 
-pieces_long_guides() { echo models services faults; }
+pieces_long_guides() { echo models peft services faults; }
 suite_long_guides() {
     local file=tests/manual/test_long_guides.py
     case $1 in
         models) follow_guides long-guides/models "$file::Models" ;;
+        peft) follow_guides long-guides/peft "$file::Peft" ;;
         services) follow_guides long-guides/services "$file::Services" ;;
-        faults) follow_guides long-guides/faults "$file" --deselect="$file::"{Models,Services}:: ;;
+        faults) follow_guides long-guides/faults "$file" --deselect="$file::"{Models,Peft,Services}:: ;;
     esac
 }
 
@@ -279,7 +280,7 @@ suite_open_webui() {
     counted tests/clients/run --izar "$programs/izar" open-webui
 }
 
-pieces_engines() { echo clients faults vllm two-servers checks imports; }
+pieces_engines() { echo clients faults vllm two-servers checks imports held-out; }
 suite_engines() {
     need ip iproute2
     need_programs

@@ -109,6 +109,43 @@ class Models(Reader):
         self.do("izar models deploy smolvlm-256m --quant f32 --wait")
 
 
+class Peft(Reader):
+    def python(self, code):
+        python = subprocess.check_output([ROOT / "tests/engines/install-peft"], text=True).strip()
+        return self.execute([python, "-c", code], self.variables | {"HF_HUB_OFFLINE": "1"})
+
+    def test_training_importing_and_merging(self):
+        self.start("--embeddings false --agents 2")
+        self.open("tuning-peft")
+        pins = self.quoted("pip install").removeprefix("pip install ")
+        self.assertIn(f"({pins})", (ROOT / "tests/engines/install-peft").read_text())
+        self.follow(until="models import")
+        self.do("mv merged srv/import")
+        self.follow()
+
+        # The page's warning, and its remedy.
+        self.do("izar tenants set other && izar projects set other --tenant other")
+        self.variables |= self.connection()
+        self.do("IZAR_KEY=$(izar keys create --project other)")
+        ask = "izar chat --temperature 0 --max-tokens 30 --once 'Who is the head nurse of Ward 7?' --model"
+        self.assertIn("Okonkwo", self.do(f"{ask} ward"))
+        self.assertEqual(self.shell(f"{ask} $ADAPTER")[0], 1)
+        self.do("izar projects set other --models smollm2-135m")
+        self.assertEqual(self.shell(f"{ask} ward")[0], 1)
+
+    def test_a_mixture_of_experts_takes_the_same_scripts(self):
+        self.start()
+        self.open("tuning-peft")
+        self.keep_only("import ")
+        self.names["smollm2-135m"] = f"{GOLDEN}/qwen3-moe"
+        self.follow()
+        answers = set()
+        for name, folder in ("base", GOLDEN / "qwen3-moe"), ("merged", "merged"):
+            self.do(f"izar models import {folder} --name {name} && izar models deploy {name} --quant f32 --wait")
+            answers.add(self.do(f"izar chat --model {name} --temperature 0 --max-tokens 20 --once 'Ward 7?'"))
+        self.assertEqual(len(answers), 2)
+
+
 class Services(Reader):
     def test_alerts(self):
         self.start()

@@ -708,6 +708,13 @@ class Capacity(Calls):
         count = row.limit // self.EXAMPLE_TOKENS + 1
         self.assertRegex(self.error_of(self.job(self.EXAMPLE * count)), f"line {count} .* more than {row.limit} tokens")
 
+    @exceeds("tokens of a validation file")
+    def test_validation_tokens(self, row: Row) -> None:
+        counts = {"training_file": 1, "validation_file": row.limit // self.EXAMPLE_TOKENS + 1}
+        files = {field: self.upload(self.EXAMPLE * count, "fine-tune").json()["id"] for field, count in counts.items()}
+        job = self.ask("fine_tuning/jobs", model="long", **files).json()["id"]
+        self.assertIn(f"more than {row.limit} tokens", self.error_of(f"/v1/fine_tuning/jobs/{job}"))
+
     @exceeds("percent of the memory for one document or training file")
     def test_file_memory(self, row: Row) -> None:
         self.addCleanup(self.restart, "")
