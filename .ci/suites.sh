@@ -280,7 +280,7 @@ suite_open_webui() {
     counted tests/clients/run --izar "$programs/izar" open-webui
 }
 
-pieces_engines() { echo clients faults vllm two-servers checks imports held-out; }
+pieces_engines() { echo clients adapters faults vllm two-servers checks imports held-out; }
 suite_engines() {
     need ip iproute2
     need_programs
