@@ -9,14 +9,14 @@ use futures_util::TryStreamExt;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use hyper::body::{Bytes, Incoming};
-use hyper::http::{HeaderValue, request};
+use hyper::http::request;
 use hyper::{Method, Request, Response, StatusCode};
 use izar_http::{Body, Client, Connector, Error, Route};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio_util::io::ReaderStream;
 
-use crate::http::Endpoint;
+use crate::http::{Endpoint, bearer};
 
 /// The admin socket of a controller that systemd started.
 pub const DEFAULT_SOCKET: &str = "/run/izar/admin.sock";
@@ -275,8 +275,7 @@ impl Remote {
         let key = self.key.as_ref().with_context(|| {
             format!("{address} needs a key with roles (izar keys create --roles); set IZAR_KEY, or put --key before the command")
         })?;
-        let bearer = HeaderValue::try_from(format!("Bearer {}", key.trim()))
-            .context("the key must be one line of text")?;
+        let bearer = bearer(key)?;
         let (endpoint, client) = match self.checked.get() {
             Some(checked) => checked,
             None => {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use hyper::body::Incoming;
-use hyper::http::request;
+use hyper::http::{HeaderValue, request};
 use hyper::{Method, Request, Response};
 use izar_common::tls::MinVersion;
 use izar_http::{Client, Connector, Error, Io, Route, Server, Tls};
@@ -128,7 +128,7 @@ impl Endpoint {
     ) -> anyhow::Result<Response<Incoming>> {
         let mut request = self.request(path).method(method);
         if let Some(key) = key {
-            request = request.header("authorization", format!("Bearer {key}"));
+            request = request.header("authorization", bearer(key)?);
         }
         for (name, value) in headers {
             request = request.header(*name, *value);
@@ -193,9 +193,23 @@ fn number(url: &str, port: &str) -> anyhow::Result<u16> {
         .map_err(|_| anyhow!("`{url}` is not an endpoint: `{port}` is not a port"))
 }
 
+/// The value of `Authorization`. A key from a file or a command often has a line end around it.
+pub(crate) fn bearer(key: &str) -> anyhow::Result<HeaderValue> {
+    HeaderValue::try_from(format!("Bearer {}", key.trim()))
+        .ok()
+        .context("the key must be one line of text; in a script, take it with: izar --json keys create | jq -r .key")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_key_may_have_a_line_end_around_it_but_not_within() {
+        assert_eq!(bearer(" sk-1\r\n").unwrap(), "Bearer sk-1");
+        let refusal = bearer("created\nsk-1").unwrap_err().to_string();
+        assert!(refusal.contains("one line") && !refusal.contains("sk-1"));
+    }
 
     #[test]
     fn endpoints_are_parsed() {
