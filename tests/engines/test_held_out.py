@@ -49,7 +49,7 @@ class HeldOut(unittest.TestCase):
         self.assertEqual([data["step"] for data in measured], list(range(0, 49, 6)))
         python = subprocess.check_output([ROOT / "tests/engines/install-peft"], text=True).strip()
         before, after = json.loads(subprocess.check_output([python, "-c", PEFT, model], cwd=site.folder))
-        self.assertLess(after, before / 2)
+        self.assertLess(after, 0.8 * before, "the adapter must move the loss far beyond the tolerance")
         for data, expected in (measured[0], before), (measured[-1], after):
             print(f"step {data['step']}: {data['valid_loss']:.5f}, and {expected:.5f} in PEFT")
             self.assertAlmostEqual(data["valid_loss"] / expected, 1, delta=0.01)

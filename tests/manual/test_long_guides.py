@@ -126,7 +126,7 @@ class Peft(Reader):
         # The page's warning, and its remedy.
         self.do("izar tenants set other && izar projects set other --tenant other")
         self.variables |= self.connection()
-        self.do("IZAR_KEY=$(izar keys create --project other)")
+        self.do("IZAR_KEY=$(izar --json keys create --project other | jq -r .key)")
         ask = "izar chat --temperature 0 --max-tokens 30 --once 'Who is the head nurse of Ward 7?' --model"
         self.assertIn("Okonkwo", self.do(f"{ask} ward"))
         self.assertEqual(self.shell(f"{ask} $ADAPTER")[0], 1)
