@@ -40,14 +40,17 @@ use serde::Serialize;
 
 use crate::{Common, show};
 
+const CONFIG: &str = "/etc/izar/controller.toml";
+const AGENT_CONFIG: &str = "/etc/izar/agent.toml";
+
 /// Check this machine and the cluster, and show how to fix problems
 #[derive(Debug, Args)]
 pub struct Doctor {
     /// Configuration file of the controller, if one runs here
-    #[arg(long, default_value = "/etc/izar/controller.toml")]
+    #[arg(long, default_value = CONFIG)]
     pub config: PathBuf,
     /// Configuration file of the agent, if one runs here
-    #[arg(long, default_value = "/etc/izar/agent.toml")]
+    #[arg(long, default_value = AGENT_CONFIG)]
     pub agent_config: PathBuf,
 }
 
@@ -175,6 +178,18 @@ pub async fn examine(doctor: &Doctor, common: &Common) -> Vec<Finding> {
         findings.push(hidden);
     } else if agent {
         findings.extend(agent::examine(&doctor.agent_config).await);
+    }
+    for (file, default) in [
+        (&doctor.config, CONFIG),
+        (&doctor.agent_config, AGENT_CONFIG),
+    ] {
+        if file != Path::new(default) && !file.exists() {
+            let found = format!(
+                "{} does not exist, so its checks were left out",
+                file.display()
+            );
+            findings.push(Finding::warning("named file", found, "correct the path"));
+        }
     }
     let mut daemons = Vec::new();
     daemons.extend(controller.then_some("izar-controller"));

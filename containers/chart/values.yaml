@@ -17,7 +17,7 @@ model:
   name: ""
   # MAX_BATCH_SIZE: how many requests one replica runs at once.
   maxBatchSize: 32
-  # More options for `izar models deploy`, such as "--quant int8".
+  # More options for `izar models deploy`, such as "--quant int8". One that you remove keeps its last value.
   options: ""
   # Helm waits for the import, and fails if the model or its options are refused.
   wait: true

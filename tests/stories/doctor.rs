@@ -78,6 +78,8 @@ fn the_doctor_names_problems_and_fixes_whether_the_daemon_runs_or_not() {
     ] {
         assert_eq!(finding(&said, check).0, "ok", "{said}");
     }
+    let (verdict, words) = finding(&said, "named file");
+    assert!(verdict == "warning" && words.contains("no-agent.toml"));
     // Without configuration files, as with `izar dev`, the doctor checks the cluster behind the
     // socket.
     let none = site.path("none.toml");

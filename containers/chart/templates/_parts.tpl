@@ -8,6 +8,7 @@ app.kubernetes.io/component: {{ last . }}
 {{/* What all pods have in common. Takes (list $ "controller"). */}}
 {{- define "izar.pod" -}}
 {{- $root := first . -}}
+{{- include "izar.checkTypes" $root -}}
 {{- $values := get $root.Values (last .) -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
@@ -30,9 +31,6 @@ securityContext:
 {{/* How a component's pods spread. Its own anti-affinity is added to the operator's. Takes (list $ "controller"). */}}
 {{- define "izar.placement" -}}
 {{- $values := get (first .).Values (last .) -}}
-{{- if not (has (kindOf $values.separateNodes) (list "bool" "invalid")) -}}
-  {{- fail (printf "%s.separateNodes is true or false, without quotes" (last .)) -}}
-{{- end -}}
 {{- $siblings := dict "matchLabels" (include "izar.labels" . | fromYaml) -}}
 {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $siblings -}}
 {{- $kind := "requiredDuringSchedulingIgnoredDuringExecution" -}}
@@ -80,7 +78,11 @@ securityContext:
 - name: MODEL_REPLICAS
   value: {{ quote .Values.agent.replicas }}
 - name: MODEL_OPTIONS
-  value: "{{ if and .Values.agent.gpus $model.path (not (contains "--device" (toString $model.options))) }}--device cuda:0 {{ end }}{{ $model.options }}"
+  {{- $options := $model.options | default "" | toString }}
+  {{- if and .Values.agent.gpus $model.path (not (contains "--device" $options)) }}
+  {{- $options = print "--device cuda:0 " $options }}
+  {{- end }}
+  value: {{ $options | replace "\n" " " | quote }}
 {{- end }}
 
 {{/* Tells the result for these settings from that of a pod which is about to be replaced. */}}

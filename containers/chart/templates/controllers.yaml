@@ -116,7 +116,7 @@ spec:
               value: {{ quote (int $backup.everySeconds) }}
             - name: IZAR_BACKUP_KEEP
               value: {{ quote $backup.keep }}
-            {{- if $backup.incremental }}
+            {{- if eq (toString $backup.incremental) "true" }}
             - name: IZAR_BACKUP_OPTIONS
               value: --incremental
             {{- end }}

@@ -114,6 +114,30 @@ class Templates(unittest.TestCase):
         # It must fit beside three controllers on three nodes.
         self.assertEqual(objects["Job", "izar-model"]["spec"]["template"]["spec"]["affinity"], {})
 
+    def test_a_value_of_the_wrong_type_is_named(self):
+        for name, value in {
+            "backup.everySeconds": "1h",
+            "backup.incremental": "no",
+            "controller.drainSeconds": "5m",
+            "controller.affinity": "hard",
+            "agent.topologySpreadConstraints": {"maxSkew": 1},
+            "agent.priorityClassName": {"name": "high"},
+            "model.wait": 0,
+        }.items():
+            table, key = name.split(".")
+            with self.subTest(name), self.assertRaisesRegex(Exception, f"{name} is .*; found"):
+                render({table: {key: value}})
+
+    def test_quoted_numbers_and_switches_mean_what_they_say(self):
+        plain = {"to": PLACE, "everySeconds": 2592000, "incremental": False}
+        quoted = {"to": PLACE, "everySeconds": "2592000", "incremental": "false"}
+        self.assertEqual(render({"backup": quoted}), render({"backup": plain}))
+
+    def test_the_model_s_options_may_have_quotes_and_several_lines(self):
+        objects = render({"model": {"options": '--engine-option x={"a":1}\n--split 2'}})
+        expected = {"name": "MODEL_OPTIONS", "value": '--engine-option x={"a":1} --split 2'}
+        self.assertIn(expected, main_container(objects, "izar-controller")["env"])
+
     def test_the_model_s_options_may_name_the_device(self):
         options = "--device cuda --split auto"
         objects = render(EVERYTHING | {"model": EVERYTHING["model"] | {"options": options}})
