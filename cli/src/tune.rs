@@ -8,7 +8,7 @@ mod transfer;
 
 use std::path::PathBuf;
 
-use anyhow::Context;
+use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
@@ -18,6 +18,7 @@ use crate::{erase, show};
 use follow::follow;
 
 const JOBS: &str = "/v1/fine_tuning/jobs";
+const ADAPTERS: &str = "/v1/fine_tuning/adapters";
 
 /// The fields of a job that name files.
 const FILES: [&str; 2] = ["training_file", "validation_file"];
@@ -37,6 +38,8 @@ enum Command {
     Create(Start),
     /// List the jobs
     List,
+    /// List the adapters, trained and imported
+    Adapters,
     /// Show the loss of a job until it ends
     Follow {
         /// Id of the job, from `izar tune list`
@@ -49,7 +52,7 @@ enum Command {
     },
     /// Erase an adapter for good, together with its job and its training and validation files
     Remove {
-        /// Name of the adapter
+        /// Name of the adapter, or id of a job that failed or was cancelled
         adapter: String,
         /// Keep the training and validation files
         #[arg(long)]
@@ -124,7 +127,7 @@ pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()>
                 ("BASE", "/model"),
                 ("STATUS", "/status"),
                 ("ADAPTER", "/fine_tuned_model"),
-                ("ESTIMATED FINISH", "/estimated_finish"),
+                ("ESTIMATED FINISH (UTC)", "/estimated_finish"),
             ];
             show::print(as_json, &api()?.list(JOBS).await?, |jobs| {
                 let mut jobs = jobs.to_vec();
@@ -132,6 +135,16 @@ pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()>
                     job["estimated_finish"] = follow::estimated_finish(job).into();
                 }
                 table(&jobs, &columns)
+            })
+        }
+        Command::Adapters => {
+            let columns = [
+                ("ADAPTER", "/id"),
+                ("BASE", "/parent"),
+                ("EXAMPLES", "/examples"),
+            ];
+            show::print(as_json, &api()?.list(ADAPTERS).await?, |all| {
+                table(all, &columns)
             })
         }
         Command::Follow { job } => follow(&api()?, &job, as_json).await,
@@ -148,6 +161,16 @@ pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()>
         } => {
             let api = api()?;
             let jobs = api.list(JOBS).await?;
+            if let Some(job) = jobs.iter().find(|job| job["id"] == adapter) {
+                check_removable(job, &jobs, keep_data)?;
+                if consent.is_needed(as_json) {
+                    erase::confirm(&format!("{adapter} with its training and validation files"))
+                        .await?;
+                }
+                remove_files(&api, job, &jobs).await?;
+                let deleted = json!({"id": adapter, "object": job["object"], "deleted": true});
+                return show::print(as_json, &deleted, |_| format!("removed {adapter}\n"));
+            }
             if consent.is_needed(as_json) {
                 let data = if keep_data {
                     ""
@@ -180,20 +203,41 @@ pub async fn run(options: Options, common: &crate::Common) -> anyhow::Result<()>
     }
 }
 
-/// Deletes the files of a removed job, unless another one of `jobs` uses them.
+/// A job without an adapter is erased by deleting its training file.
+fn check_removable(job: &Value, jobs: &[Value], keep_data: bool) -> anyhow::Result<()> {
+    if let Some(adapter) = job["fine_tuned_model"].as_str() {
+        bail!("this job has succeeded; remove its adapter, {adapter}");
+    }
+    ensure!(
+        matches!(job["status"].as_str(), Some("failed" | "cancelled")),
+        "this job has not ended; stop it first with izar tune cancel"
+    );
+    let file = text(&job["training_file"]);
+    ensure!(
+        !keep_data && !is_shared(&file, job, jobs),
+        "this job can go only with its training file {file}, which --keep-data or another job keeps"
+    );
+    Ok(())
+}
+
+fn is_shared(file: &str, job: &Value, jobs: &[Value]) -> bool {
+    let mut others = jobs.iter().filter(|other| *other != job);
+    others.any(|other| FILES.iter().any(|field| other[*field] == file))
+}
+
+/// Deletes the files of a job, unless another one of `jobs` uses them.
 async fn remove_files(api: &Api, job: &Value, jobs: &[Value]) -> anyhow::Result<()> {
     for field in FILES {
         let Some(file) = job[field].as_str() else {
             continue;
         };
         let name = field.replace('_', " ");
-        let mut others = jobs.iter().filter(|other| *other != job);
-        if others.any(|other| FILES.iter().any(|field| other[*field] == file)) {
+        if is_shared(file, job, jobs) {
             eprintln!("the {name} stays, because another job uses it");
         } else if let Err(error) = api.delete(&format!("/v1/files/{file}")).await
             && !matches!(error.downcast_ref(), Some(Refused { status: 404, .. }))
         {
-            return Err(error.context(format!("the adapter is removed, but not its {name}")));
+            return Err(error.context(format!("the {name} {file} is not removed")));
         }
     }
     Ok(())

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 from cards import GOLDEN
-from cluster import dev
+from cluster import dev, until
 from lora import scores, write_adapter
 
 BASE = GOLDEN / "llama"
@@ -64,3 +64,6 @@ class Lora(unittest.TestCase):
         parts = [choice.logprobs for chunk in chunks for choice in chunk.choices if choice.logprobs]
         self.assertEqual([one for part in parts for one in part.token_logprobs], expected[adapters[0]])
         self.assertEqual(cluster.worker("cards", "ready")["restarts"], 1)
+        closed = until(lambda: cluster.izar("audit", "search", "--request", chunks[0].id, "--status", "200")["records"])
+        course = closed[0]["record"]["what"]["outcome"]["finished"]["course"]
+        self.assertGreater(course["moves"], 0, "the answer had ended before the kill")

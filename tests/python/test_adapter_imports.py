@@ -175,6 +175,33 @@ class Imports(Importing):
             self.assertEqual(said.count("warning: the adapter was trained for"), warnings)
             self.assertNotIn("\x1b", said)
 
+    def test_an_empty_or_misnamed_config_does_not_silently_give_the_default_scale(self):
+        folder = self.adapter(lora_shapes())
+        files = {"file": (folder / WEIGHTS).read_bytes(), "adapter_config": (folder / CONFIG).read_bytes()}
+        [warning] = self.call("POST", ROUTE, data={"model": "llama"}, files=files).json()["warnings"]
+        self.assertIn("`adapter_config` was ignored", warning)
+        (folder / CONFIG).write_text("")
+        self.assertEqual(self.post(folder).json()["error"]["param"], "config")
+
+    def test_an_adapter_outlives_its_base_and_another_model_of_that_name_gets_a_warning(self):
+        def warns(model):
+            return "there are adapters" in str(self.izar(f"models deploy {model} --name passing").get("warnings"))
+
+        self.assertFalse(warns("llama"))
+        self.serve("llama", "passing")
+        name = self.imported(self.adapter(lora_shapes()), "passing")
+        self.assertEqual([warns("llama"), warns("wide")], [False, True])
+
+        self.izar("models undeploy passing")
+        listed = {one["id"]: one["parent"] for one in json.loads(self.tune("adapters").stdout)}
+        self.assertEqual(listed[name], "passing")
+        self.izar("projects set other --tenant default")
+        foreign = {"Authorization": "Bearer " + self.izar("keys create --project other")["key"]}
+        self.assertEqual(self.call("GET", ROUTE, headers=foreign).json()["data"], [])
+        self.tune("export", name, self.folder / "kept")
+        self.assertEqual((self.folder / "kept").stat().st_mode & 0o777, 0o700)
+        self.assertTrue(warns("wide"))
+
     def test_a_refusal_names_its_cause_and_stores_nothing(self):
         before = self.stored_bytes()
 

@@ -57,6 +57,17 @@ class Validation(Site):
         site.tune(f"remove {job['fine_tuned_model']} --yes").check_returncode()
         self.assertEqual(site.api(site.key, "GET /v1/files"), files)
 
+    def test_a_job_without_an_adapter_is_removed_with_its_files_once_it_has_ended(self):
+        site = self.site
+        files = site.api(site.key, "GET /v1/files")
+        job = self.endless(site.upload(HELD_OUT))
+        self.assertIn("has not ended", site.tune(f"remove {job} --yes").stderr)
+        site.tune(f"cancel {job}").check_returncode()
+        self.assertIn("only with its training file", site.tune(f"remove {job} --yes --keep-data").stderr)
+        site.tune(f"remove {job} --yes").check_returncode()
+        self.assertEqual(site.api(site.key, "GET /v1/files"), files)
+        self.assertNotIn(job, site.tune("list").stdout)
+
     def test_a_file_of_another_project_purpose_or_length_is_refused(self):
         site = self.site
         site.izar("projects set other --tenant default")

@@ -44,7 +44,7 @@ pub async fn follow(api: &Api, id: &str, as_json: bool) -> anyhow::Result<()> {
                     }
                 }
                 if let Some(time) = estimated_finish(&job).filter(|_| answered >= next_estimate) {
-                    eprintln!("Estimated finish: {time}");
+                    eprintln!("Estimated finish: {time} UTC");
                     next_estimate = answered + ESTIMATE_INTERVAL;
                 }
                 match &*text(&job["status"]) {

@@ -1,7 +1,8 @@
 //! An adapter as a folder that Hugging Face's PEFT reads and writes.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
@@ -68,8 +69,10 @@ impl<'a> NewFolder<'a> {
             path.display()
         );
         let create = || {
-            let unfinished =
-                tempfile::tempdir_in(std::path::absolute(path)?.parent().unwrap_or(path))?;
+            // An adapter can reveal its examples.
+            let unfinished = tempfile::Builder::new()
+                .permissions(Permissions::from_mode(0o700))
+                .tempdir_in(std::path::absolute(path)?.parent().unwrap_or(path))?;
             anyhow::Ok(Self {
                 weights: File::create(unfinished.path().join(WEIGHTS))?,
                 path,

@@ -9,10 +9,9 @@ use http_body_util::BodyExt;
 use izar_terminal::printable;
 use serde_json::Value;
 
+use super::ADAPTERS;
 use super::peft::{self, NewFolder};
 use crate::api::{Api, Refused, text};
-
-const ADAPTERS: &str = "/v1/fine_tuning/adapters";
 
 /// Imports a folder, and returns the new model.
 pub async fn import(api: &Api, folder: &Path, model: &str, suffix: &str) -> anyhow::Result<Value> {
@@ -44,7 +43,16 @@ pub async fn import(api: &Api, folder: &Path, model: &str, suffix: &str) -> anyh
 /// Writes an adapter to a new folder, and returns its model.
 pub async fn export(api: &Api, adapter: &str, path: &Path) -> anyhow::Result<Value> {
     let mut content = api.stream(&format!("{ADAPTERS}/{adapter}/content")).await?;
-    let model = api.get(&format!("/v1/models/{adapter}")).await?;
+    let model = match api.get(&format!("/v1/models/{adapter}")).await {
+        Ok(model) => model,
+        // Its base model may be undeployed. Older controllers have no list.
+        Err(error) => {
+            let all = api.list(ADAPTERS).await.unwrap_or_default();
+            all.into_iter()
+                .find(|one| one["id"] == adapter)
+                .ok_or(error)?
+        }
+    };
     let mut folder = NewFolder::create(path)?;
     let download = async {
         while let Some(frame) = content.frame().await {
@@ -74,7 +82,7 @@ fn explain_size(error: anyhow::Error, bytes: usize) -> anyhow::Error {
             "raise the proxy's limit for bodies, or limits.memory_bytes on controllers before 0.4.0"
         }
         Some(Refused { code, .. }) if code == "storage_full" => {
-            "all of it must fit into the tenant's storage"
+            "all of it must fit into the tenant's storage, which `izar tenants set --context-mib` raises"
         }
         _ => return error,
     };

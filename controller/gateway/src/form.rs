@@ -170,6 +170,11 @@ impl Form {
         })
     }
 
+    /// The names of the fields, even of empty ones.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.fields.iter().map(|(name, _)| name.as_str())
+    }
+
     /// The values of a field. Lists and objects have brackets after their names.
     pub fn all<'a>(&'a self, wanted: &'a str) -> impl Iterator<Item = &'a str> {
         let named = self

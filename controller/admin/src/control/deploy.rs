@@ -186,6 +186,11 @@ pub async fn deploy(
         .redeploy(|config| check_deployment(&order, config, &fleet, level))
         .await?;
     deployed.warnings = warnings::between(&before, &after, &fleet, &wanted.id);
+    let adapted = control
+        .raft
+        .state()
+        .read(|state| warnings::other_weights(state, &before, &wanted));
+    deployed.warnings.extend(adapted);
     if retries {
         let afresh = before
             .rollouts

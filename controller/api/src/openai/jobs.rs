@@ -38,6 +38,9 @@ const EVENT_BYTES: usize = 1536;
 /// The longest suffix of an adapter's name.
 const SUFFIX_BYTES: usize = 64;
 
+/// The fields of an import besides its file.
+const IMPORT_FIELDS: [&str; 4] = ["model", "config", "suffix", "base_model_name_or_path"];
+
 #[derive(Deserialize)]
 struct Creation {
     model: String,
@@ -104,6 +107,7 @@ pub fn routes(router: Router<Gateway>, handles: Arc<Handles>) -> Router<Gateway>
             "/v1/fine_tuning/jobs/{id}/events",
             events,
         )
+        .add(MethodFilter::GET, "/v1/fine_tuning/adapters", list_adapters)
         .upload("/v1/fine_tuning/adapters", Endpoint::for_adapters, import)
         .add(
             MethodFilter::GET,
@@ -221,7 +225,7 @@ fn check_suffix(suffix: Option<&str>) -> Result<(), Error> {
     }
     Err(Error::invalid(
         "suffix",
-        format!("`suffix` can have up to {SUFFIX_BYTES} letters, digits, `.`, `_` and `-`"),
+        format!("`suffix` can have up to {SUFFIX_BYTES} ASCII letters, digits, `.`, `_` and `-`"),
     ))
 }
 
@@ -303,7 +307,9 @@ async fn import(handles: Arc<Handles>, mut taken: Taken) -> Answered {
     let read_fields = |form: &form::Form| {
         check_suffix(form.get("suffix"))?;
         let served = form.get("model").map(|model| tuning.base(caller, model));
-        let settings = form.get("config").map(Settings::parse);
+        // An empty one is a mistake, such as a file that was read already, and must not mean the default scale.
+        let has_config = form.names().any(|name| name == "config");
+        let settings = has_config.then(|| Settings::parse(form.get("config").unwrap_or_default()));
         Ok::<_, Error>((served.transpose()?, settings.transpose()?))
     };
 
@@ -320,11 +326,36 @@ async fn import(handles: Arc<Handles>, mut taken: Taken) -> Answered {
     let stated = settings.as_ref().and_then(|stated| stated.base.as_deref());
     let trained_for = stated.or(form.get("base_model_name_or_path"));
     let warning = trained_for.and_then(|name| tuning.base_warning(&served, name));
+    let ignored = form.names().filter(|name| !IMPORT_FIELDS.contains(name));
+    let warnings: Vec<_> = ignored
+        .map(|name| {
+            format!("the field `{name:.40}` was ignored; adapter_config.json belongs in `config`")
+        })
+        .chain(warning)
+        .collect();
 
     let item = import.finish(&served, form.get("suffix"), settings).await?;
     let mut model = json!(super::models::adapter(&handles.models.config(), &item));
-    model["warnings"] = json!(warning.as_slice());
+    model["warnings"] = json!(warnings);
     answer(&model)
+}
+
+/// Unlike `/v1/models`, this includes the adapters whose base model is not deployed.
+async fn list_adapters(handles: Arc<Handles>, taken: Taken) -> Answered {
+    let describe = |item: Item| match item.kind {
+        Kind::Adapter {
+            name,
+            base,
+            training,
+        } => Some(json!({
+            "id": name, "object": "model", "created": item.id.0.ms() / 1000, "owned_by": "izar",
+            "parent": base, "examples": training.map(|training| training.examples),
+        })),
+        _ => None,
+    };
+    let all = handles.models.adapters(&taken.caller.project.id);
+    let data: Vec<_> = all.filter_map(describe).collect();
+    answer(&json!({"object": "list", "data": data, "has_more": false}))
 }
 
 async fn export(handles: Arc<Handles>, taken: Taken) -> Answered {

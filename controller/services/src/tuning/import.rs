@@ -141,7 +141,7 @@ impl Import<'_> {
         let mut item = tuning.items.describe(caller, Kind::Job, Vec::new());
         item.kind = adapter(item.id, suffix, served, None);
         let (mut file, base) = self.try_on_worker(served, item.id, file).await?;
-        // From now on, it is refused if the deployment gets other weights.
+        // From now on, it is refused by a model with another fingerprint.
         file.set_base(Some(base))?;
 
         let mut writer = Writer::begin(&tuning.items, item, &Log::default(), file.bytes()).await?;

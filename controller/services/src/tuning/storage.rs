@@ -96,7 +96,7 @@ impl Claims {
             return Ok(false);
         }
         Err(claim.refusal(&format!(
-            "the tenant has {} MiB left; use a lower rank, delete files, or ask an operator to raise the tenant's --context-mib",
+            "the tenant has {} MiB left; use a lower rank, remove old files and jobs, or ask an operator to raise the tenant's --context-mib",
             free >> 20
         )))
     }

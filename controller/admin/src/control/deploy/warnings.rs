@@ -3,7 +3,8 @@
 use izar_common::id::DeploymentId;
 use izar_scheduler::fleet::Fleet;
 use izar_scheduler::planner::rollouts;
-use izar_state::{Config, Deployment};
+use izar_state::items::{Class, Kind};
+use izar_state::{Config, Deployment, State};
 
 /// The warnings for the change of one deployment between two configurations.
 pub fn between(before: &Config, after: &Config, fleet: &Fleet, id: &DeploymentId) -> Vec<String> {
@@ -27,6 +28,23 @@ pub fn between(before: &Config, after: &Config, fleet: &Fleet, id: &DeploymentId
         _ => Some(format!("this stops every replica of {id} at this site")),
     };
     kind.into_iter().chain(outage).collect()
+}
+
+/// Warns if a deployment with adapters gets another revision. Workers refuse an adapter only if the weights of the last
+/// norm have changed, and merging a LoRA into a model leaves those alone.
+pub fn other_weights(state: &State, before: &Config, wanted: &Deployment) -> Option<String> {
+    let id = &wanted.id;
+    let was = before.deployments.get(id).or(before.elsewhere.get(id));
+    if was.is_some_and(|was| was.revision == wanted.revision) {
+        return None;
+    }
+    let projects = before.projects.keys();
+    let mut adapters = projects.flat_map(|project| state.items(project, Class::Adapter, ..));
+    let has_any =
+        adapters.any(|item| matches!(&item.kind, Kind::Adapter { base, .. } if base == id));
+    has_any.then(|| format!(
+        "there are adapters for the model that {id} served before; unless this one has the same weights, they will fail or answer poorly, so give a merged or retrained model its own --name"
+    ))
 }
 
 /// Warns if `name` comes to stand for a model that answers other requests.

@@ -163,6 +163,11 @@ pub fn routes() -> Vec<Route> {
         ),
         get(
             "/v1/fine_tuning/adapters",
+            "Lists the project's adapters",
+            "list",
+        ),
+        get(
+            "/v1/fine_tuning/adapters",
             "Imports an adapter; takes a form with `file`, `config` and `model`",
             "model",
         )
