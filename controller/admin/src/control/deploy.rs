@@ -187,6 +187,7 @@ pub async fn deploy(
         .await?;
     deployed.warnings = warnings::between(&before, &after, &fleet, &wanted.id);
     let adapted = control
+        .parts
         .raft
         .state()
         .read(|state| warnings::other_weights(state, &before, &wanted));
