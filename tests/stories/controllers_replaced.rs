@@ -323,7 +323,9 @@ fn two_controllers_replaced_at_once_do_not_start_a_new_cluster_while_the_third_i
     until_true("them to see that it has the group's", SOON, || {
         said(&site, "the group has no leader")
     });
-    let status = site.admin(3).status().unwrap();
+    let status = until("its admin socket to answer", SOON, || {
+        site.admin(3).status()
+    });
     assert!(status["leader"].is_null(), "{status}");
     let keys = site
         .admin(3)
