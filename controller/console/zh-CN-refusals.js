@@ -27,6 +27,7 @@ export const REFUSALS = {
   "this stops the only replica of {0}, because there is no room for a second; it is unavailable until the new worker is ready":
     "资源不足以同时运行新旧 worker，此变更会先停止 {0} 唯一的模型副本；新 worker 就绪前，服务将中断",
   "this stops every replica of {0} at this site": "此变更会停止 {0} 在本站点的全部模型副本",
+  "there are adapters for the model that {0} served before; unless this one has the same weights, they will fail or answer poorly, so give a merged or retrained model its own --name": "{0} 原先的模型带有 LoRA 适配器；除非新模型的权重与之相同，否则这些适配器会失效或回答质量下降。请为合并或重新训练过的模型另起名称（--name）",
   "{0} changes from {1} to {2}; requests that need the old kind will fail":
     "{0} 将由{*1}变为{*2}，依赖原类型的请求将会失败",
   "a model with vision": "视觉模型",

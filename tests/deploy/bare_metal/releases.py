@@ -1,5 +1,5 @@
 # mypy: allow-untyped-calls
-"""Puts signed releases into the operator's folder: this build, and the last release with its own playbooks and units."""
+"""Puts signed releases into the operator's folder: this build, and the last release with its playbooks and units."""
 
 import shutil
 import subprocess
