@@ -27,8 +27,8 @@ OTHER_FILES = f":(exclude){PASSES}*"
 
 # What a piece is taken to need until it has passed.
 UNKNOWN_DURATION_S = 600
-# These pieces make an optimized build of everything, which a short run has no time for.
-RELEASE_BUILDERS = {"install/cargo", "cuda-release", "gpu-servers"}
+# These pieces make a build of their own of everything, which a short run has no time for.
+RELEASE_BUILDERS = {"install/cargo", "cuda-release", "gpu-servers", "arm"}
 RELEASE_BUILD_S = 3600
 
 # These variables bring in another build, or change what the tests do.

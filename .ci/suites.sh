@@ -9,7 +9,7 @@
 
 # Those before `tests` compile nothing, and run beside its build. The last two are built ahead.
 DEFAULT_SUITES=(units lint alerts dependencies workflows translations docs runner tests manual guides chaos cuda clippy)
-LONG_SUITES=(slow long-guides clients simulation fuzz memory llama open-webui engines objects playbooks operators alert-faults sites upgrade install bare-metal limits containers kubernetes gpu cuda-release gpu-servers)
+LONG_SUITES=(slow long-guides clients simulation fuzz memory llama open-webui engines objects playbooks operators alert-faults sites upgrade install bare-metal limits containers kubernetes gpu cuda-release gpu-servers arm)
 # These need more of the internet than the package registries.
 ONLINE_SUITES=(advisories)
 # These need neither crates nor room for a build.
@@ -448,6 +448,18 @@ suite_gpu_servers() {
     # Only the programs of a release start on the old servers, and have CUDA.
     [ -n "${IZAR_PROGRAMS:-}" ] || ansible/release/compile
     counted python3 -B -m unittest discover --verbose --failfast -s tests/deploy/bare_metal
+}
+
+suite_arm() {
+    need_release_tools
+    need qemu-aarch64 qemu-user
+    need aarch64-linux-gnu-gcc gcc-aarch64-linux-gnu
+    [ -d /usr/aarch64-linux-gnu/include ] || install_packages libc6-dev-arm64-cross
+    need_programs
+    step "arm"
+    tests/arm/compile
+    IZAR=$programs/izar counted tests/run --strict python tests/arm/test_packages.py
+    IZAR=$programs/izar counted tests/arm/emulate tests/run --strict python tests/arm/test_cluster.py
 }
 
 # What suites need. A failure here ends a piece of a long suite, and otherwise the run.

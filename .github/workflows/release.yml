@@ -1,4 +1,4 @@
-# Builds and signs the release that a tag such as v0.3.0 names, and attaches it to a draft.
+# Builds and signs the release that a tag such as v0.3.0 names, for both architectures, and attaches it to a draft.
 name: Release
 
 on:
@@ -14,6 +14,11 @@ jobs:
 
   build:
     needs: check
+    strategy:
+      matrix:
+        arch: [x86_64, aarch64]
+    env:
+      RELEASE_ARCH: ${{ matrix.arch }}
     runs-on: ${{ vars.RUNNER || 'ubuntu-24.04' }}
     timeout-minutes: 180
     container: rust:1.95-bookworm
@@ -31,8 +36,14 @@ jobs:
             echo "the tag is $GITHUB_REF_NAME, but Cargo.toml has version $version" >&2
             exit 1
           fi
+      - name: Install the tools for cross-compiling
+        if: matrix.arch == 'aarch64'
+        run: |
+          apt-get update
+          apt-get install -y --no-install-recommends gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user
+          rustup target add aarch64-unknown-linux-gnu
       # In steps of their own, so that the dependencies' build scripts and the manual's generator run without the key.
-      - run: ansible/release/compile
+      - run: ansible/release/compile --arch "$RELEASE_ARCH"
       - run: docs/site/build
       - name: Pack and sign
         env:
@@ -41,10 +52,10 @@ jobs:
           key=$(mktemp)
           trap 'rm -f "$key"' EXIT
           printf '%s\n' "${RELEASE_KEY:?add the private release key as this secret}" >"$key"
-          env -u RELEASE_KEY ansible/release/build --key "$key"
+          env -u RELEASE_KEY ansible/release/build --key "$key" --arch "$RELEASE_ARCH"
       - uses: actions/upload-artifact@v4
         with:
-          name: release
+          name: release-${{ matrix.arch }}
           path: target/dist
           if-no-files-found: error
 
@@ -57,7 +68,8 @@ jobs:
     steps:
       - uses: actions/download-artifact@v5
         with:
-          name: release
+          pattern: release-*
+          merge-multiple: true
           path: dist
       - run: gh release create "$GITHUB_REF_NAME" dist/* --draft --verify-tag --notes "See CHANGELOG.md."
         env:

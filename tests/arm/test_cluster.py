@@ -1,0 +1,127 @@
+"""Emulated daemons for aarch64 work in one cluster with those for x86-64: `.ci/run arm`."""
+
+import json
+import math
+import shlex
+import unittest
+from unittest import mock
+
+import test_stored
+from testbed import ROOT, Testbed
+
+ARM_PROGRAMS = ROOT / "target/aarch64-unknown-linux-gnu/emulation"
+LIBRARIES = ROOT / "target/arm-libraries"
+GLIBC_2_28 = {
+    "QEMU_LD_PREFIX": str(ROOT / "target/sysroot-aarch64/aarch64-conda-linux-gnu/sysroot"),
+    "QEMU_SET_ENV": f"LD_LIBRARY_PATH={LIBRARIES}/gcc/lib",
+}
+GOLDEN = ROOT / "tests/golden/llama"
+CASES = json.loads((GOLDEN / "golden.json").read_bytes())["cases"]
+# The reference adds up its f32 values in another order.
+TOLERANCE = 2e-3
+
+
+class Mixed(Testbed):
+    """Starts the nodes in `on_arm` from the programs for aarch64."""
+
+    def __init__(self, on_arm, libraries):
+        super().__init__()
+        self.on_arm = on_arm
+        # Armv8.2 with dot products, like the Kunpeng 920.
+        self.environment |= libraries | {"QEMU_CPU": "neoverse-n1"}
+
+    def start(self, *nodes):
+        super().start(*(node for node in nodes if node not in self.on_arm))
+        with mock.patch("testbed.PROGRAMS", ARM_PROGRAMS):
+            super().start(*(node for node in nodes if node in self.on_arm))
+
+    def configure(self, site, partner):
+        super().configure(site, partner)
+        (module,) = LIBRARIES.glob("debian/usr/lib/*/softhsm/libsofthsm2.so")
+        for config in self.folder.glob(f"{site}-*.toml"):
+            if config.stem in self.on_arm:
+                config.write_text(config.read_text().replace(self.kms_module(), str(module)))
+
+
+class Programs(unittest.TestCase):
+    def setUp(self):
+        self.testbed = self.enterContext(Mixed((), GLIBC_2_28))
+
+    def test_all_start_with_glibc_2_28_on_the_first_armv8(self):
+        self.testbed.environment["QEMU_CPU"] = "cortex-a53"
+        for name in ("izar", "izar-controller", "izar-agent"):
+            self.assertRegex(self.testbed.run(ARM_PROGRAMS / name, "--version"), rf"^{name} \d")
+
+    def test_the_agent_computes_with_the_best_kernels_of_its_processor(self):
+        bench = ["bench", "engine", f"--model={GOLDEN}", "--quant=int4", "--prompt=8", "--batch=1", "--threads=1"]
+        for processor, kernels in (("neoverse-n1", "neon-dot"), ("max", "neon-i8mm"), ("cortex-a72", "portable")):
+            self.testbed.environment["QEMU_CPU"] = processor
+            self.assertIn(f"kernels {kernels}\n", self.testbed.run(ARM_PROGRAMS / "izar-agent", *bench))
+
+
+class Agent(unittest.TestCase):
+    """An agent with glibc 2.28 serves for a controller on x86-64."""
+
+    def setUp(self):
+        self.testbed = self.enterContext(Mixed({"b-agent"}, GLIBC_2_28))
+        self.testbed.create_secrets()
+        self.testbed.issue_certificates()
+        self.testbed.configure("b", partner=None)
+        self.testbed.start("b-c1", "b-agent")
+        self.testbed.wait_for_quorum("b-c1")
+        self.izar("tenants set bank")
+        self.izar("projects set desk --tenant bank")
+        self.key = self.izar("keys create --project desk")["key"]
+
+    def izar(self, words):
+        return self.testbed.admin(words, "b-c1")
+
+    def post(self, path, body):
+        return self.testbed.api(self.key, f"POST {path}", body, "b-c1")
+
+    def deploy(self, model, options):
+        self.izar(f"models import {shlex.quote(str(GOLDEN))} --name {model}")
+        self.izar(f"models deploy {model} --cache-mib 32 {options}")
+
+    def complete(self, model, case):
+        self.testbed.wait_for_models("b-c1", self.key, model)
+        body = {"model": model, "prompt": case["prompt"], "max_tokens": len(case["greedy"])}
+        body |= {"temperature": 0, "logprobs": 1, "ignore_eos": True}
+        return self.post("/v1/completions", body)["choices"][0]
+
+    def test_a_checkpoint_matches_its_reference(self):
+        self.deploy("llama", "--quant f32 --cache-type f32")
+        # Random weights also choose tokens that add no text.
+        tokenizer = json.loads((GOLDEN / "tokenizer.json").read_bytes())
+        visible = set(tokenizer["model"]["vocab"].values()) - {token["id"] for token in tokenizer["added_tokens"]}
+
+        self.assertTrue(CASES)
+        for case in CASES:
+            choice = self.complete("llama", case)
+            tokens = [token for token in case["greedy"] if token in visible]
+            self.assertEqual(choice["text"], self.post("/detokenize", {"model": "llama", "tokens": tokens})["prompt"])
+            logits = case["last_logits"]
+            likeliest = max(logits) - math.log(sum(map(math.exp, logits)))
+            self.assertAlmostEqual(choice["logprobs"]["token_logprobs"][0], likeliest, delta=TOLERANCE)
+
+    def test_neon_s_integer_kernels_give_exactly_the_answers_of_x86(self):
+        models = ("int4", "int8")
+        for model in models:
+            self.deploy(model, f"--quant {model}")
+        on_arm = [self.complete(model, case) for model in models for case in CASES]
+
+        self.testbed.stop("b-agent")
+        self.testbed.on_arm = ()
+        self.testbed.start("b-agent")
+        self.assertEqual([self.complete(model, case) for model in models for case in CASES], on_arm)
+
+
+class Fixture(test_stored.ThirdRestarted):
+    """0.3.0 wrote it on x86-64. a-c1 opens stored rows, and a-c3 replays the log; their peers stay on x86-64."""
+
+    @classmethod
+    def setUpClass(cls):
+        # SoftHSM needs Debian's glibc.
+        libraries = {"QEMU_LD_PREFIX": str(LIBRARIES / "debian")}
+        with mock.patch("test_stored.Testbed", lambda: Mixed({"a-c1", "a-c3"}, libraries)):
+            super().setUpClass()
