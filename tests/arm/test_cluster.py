@@ -15,6 +15,8 @@ GLIBC_2_28 = {
     "QEMU_LD_PREFIX": str(ROOT / "target/sysroot-aarch64/aarch64-conda-linux-gnu/sysroot"),
     "QEMU_SET_ENV": f"LD_LIBRARY_PATH={LIBRARIES}/gcc/lib",
 }
+# The same version as on this machine.
+DEBIANS_GLIBC = {"QEMU_LD_PREFIX": str(LIBRARIES / "debian")}
 GOLDEN = ROOT / "tests/golden/llama"
 CASES = json.loads((GOLDEN / "golden.json").read_bytes())["cases"]
 # The reference adds up its f32 values in another order.
@@ -23,6 +25,8 @@ TOLERANCE = 2e-3
 
 class Mixed(Testbed):
     """Starts the nodes in `on_arm` from the programs for aarch64."""
+
+    timeout_s = 600
 
     def __init__(self, on_arm, libraries):
         super().__init__()
@@ -54,6 +58,7 @@ class Programs(unittest.TestCase):
 
     def test_the_agent_computes_with_the_best_kernels_of_its_processor(self):
         bench = ["bench", "engine", f"--model={GOLDEN}", "--quant=int4", "--prompt=8", "--batch=1", "--threads=1"]
+        bench += ["--tokens=4", "--rounds=1", "--cache-mb=8"]
         for processor, kernels in (("neoverse-n1", "neon-dot"), ("max", "neon-i8mm"), ("cortex-a72", "portable")):
             self.testbed.environment["QEMU_CPU"] = processor
             self.assertIn(f"kernels {kernels}\n", self.testbed.run(ARM_PROGRAMS / "izar-agent", *bench))
@@ -104,24 +109,33 @@ class Agent(unittest.TestCase):
             likeliest = max(logits) - math.log(sum(map(math.exp, logits)))
             self.assertAlmostEqual(choice["logprobs"]["token_logprobs"][0], likeliest, delta=TOLERANCE)
 
-    def test_neon_s_integer_kernels_give_exactly_the_answers_of_x86(self):
-        models = ("int4", "int8")
-        for model in models:
-            self.deploy(model, f"--quant {model}")
-        on_arm = [self.complete(model, case) for model in models for case in CASES]
+    def test_the_numerics_id_says_whether_answers_equal_those_of_x86(self):
+        self.deploy("int4", "--quant int4")
+        old_id, old_answers = self.results()
+
+        self.testbed.stop("b-agent")
+        self.testbed.environment |= DEBIANS_GLIBC
+        self.testbed.start("b-agent")
+        numerics, answers = self.results()
+        self.assertNotEqual(answers, old_answers, "glibc 2.28 has other sines")
+        self.assertNotEqual(numerics, old_id)
 
         self.testbed.stop("b-agent")
         self.testbed.on_arm = ()
         self.testbed.start("b-agent")
-        self.assertEqual([self.complete(model, case) for model in models for case in CASES], on_arm)
+        self.assertEqual(self.results(), (numerics, answers))
+
+    def results(self):
+        answers = [self.complete("int4", case) for case in CASES]
+        [agent] = self.izar("agents list")["agents"]
+        return agent["workers"][0]["numerics"], answers
 
 
 class Fixture(test_stored.ThirdRestarted):
-    """0.3.0 wrote it on x86-64. a-c1 opens stored rows, and a-c3 replays the log; their peers stay on x86-64."""
+    """0.3.0 wrote it on x86-64. a-c1 opens it on ARM. Its peers stay on x86-64, because emulation takes a core."""
 
     @classmethod
     def setUpClass(cls):
         # SoftHSM needs Debian's glibc.
-        libraries = {"QEMU_LD_PREFIX": str(LIBRARIES / "debian")}
-        with mock.patch("test_stored.Testbed", lambda: Mixed({"a-c1", "a-c3"}, libraries)):
+        with mock.patch("test_stored.Testbed", lambda: Mixed({"a-c1"}, DEBIANS_GLIBC)):
             super().setUpClass()

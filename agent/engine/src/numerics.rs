@@ -1,11 +1,17 @@
 //! The numerics id of a worker. Workers with the same id continue each other's answers exactly.
 
+use std::hint::black_box;
+
+use izar_common::blob;
 use izar_common::id::NumericsId;
 use izar_common::manifest::{Kind, Manifest};
 use izar_common::wire::agent::{Activations, Device, EngineOptions, Kernels, Quant};
 
+/// How many arguments each function of the C library is tried with.
+const PROBES: u16 = 4096;
+
 /// Returns the id of everything that affects results to the last bit: the revision, the formats of
-/// weights and cache, and the operations. Our kernels give the same bits on every processor; the
+/// weights and cache, the operations and the C library. Our kernels give the same bits on every processor; the
 /// results of the reference operations depend on its instruction set.
 pub fn numerics(manifest: &Manifest, options: &EngineOptions) -> NumericsId {
     let (quant, cache) = (options.quant.as_str(), options.cache.as_str());
@@ -41,7 +47,29 @@ pub fn numerics(manifest: &Manifest, options: &EngineOptions) -> NumericsId {
         true => format!("{operations} bytes"),
         false => operations,
     };
-    NumericsId::of(&[&manifest.revision().to_string(), quant, cache, &operations])
+    let revision = manifest.revision().to_string();
+    NumericsId::of(&[&revision, quant, cache, &operations, &c_library()])
+}
+
+/// A digest of how the C library rounds. It computes the rotary angles, also for cards, and the sines of glibc 2.28
+/// differ from those of 2.36. Its version would also separate the many that agree.
+fn c_library() -> String {
+    let results = (1..=PROBES).flat_map(|step| {
+        // The compiler must not compute these itself.
+        let x = black_box(f32::from(step) / 409.0);
+        let (sine, cosine) = (x * x * x).sin_cos();
+        [
+            sine,
+            cosine,
+            (-x).exp(),
+            x.exp2(),
+            x.ln(),
+            x.ln_1p(),
+            x.powf(x),
+            x.tanh(),
+        ]
+    });
+    blob::hash(&Vec::from_iter(results.flat_map(f32::to_le_bytes))).to_string()
 }
 
 #[cfg(target_arch = "x86_64")]
