@@ -7,6 +7,7 @@ import unittest
 from unittest import mock
 
 import test_stored
+from fixture import differences
 from testbed import ROOT, Testbed
 
 ARM_PROGRAMS = ROOT / "target/aarch64-unknown-linux-gnu/emulation"
@@ -139,3 +140,14 @@ class Fixture(test_stored.ThirdRestarted):
         # SoftHSM needs Debian's glibc.
         with mock.patch("test_stored.Testbed", lambda: Mixed({"a-c1"}, DEBIANS_GLIBC)):
             super().setUpClass()
+
+    def check_answers(self, node, queries):
+        """An emulated controller can miss its own deadlines. As a client would, this asks again after a 503."""
+        for query in queries:
+
+            def ask(query=query):
+                answer = query.ask(self.testbed, node)
+                return None if isinstance(answer, dict) and answer.get("status") == 503 else [answer]
+
+            [answer] = self.testbed.until(query.line, ask)
+            self.assertEqual(list(differences(query.answer, answer, f"{query.line} ")), [])
