@@ -60,6 +60,15 @@ class Cluster:
         socket = next(process["admin_socket"] for process in self.ready["processes"] if process.get("admin_socket"))
         return json.loads(subprocess.check_output([PROGRAMS / "izar", *words, "--json", "--socket", socket]))
 
+    def wait_longer_for_replicas(self) -> None:
+        """A simulated card can take minutes to restart. This restarts the only controller with a longer limit."""
+        with (self.folder / "dev/c1/controller.toml").open("a") as config:
+            config.write(f"\n[limits]\nreplica_wait_ms = {LIMIT_S * 1000}\n")
+        [controller] = [process for process in self.ready["processes"] if process["role"] == "controller"]
+        os.kill(controller["pid"], signal.SIGKILL)
+        line = [PROGRAMS / "izar", "--socket", controller["admin_socket"], "tenants", "list"]
+        until(lambda: subprocess.run(line, capture_output=True, check=False).returncode == 0)
+
     def worker(self, deployment: str, *states: str) -> Any:
         """Waits until the deployment's worker is in one of these states, and returns its status."""
 

@@ -27,6 +27,7 @@ class Lora(unittest.TestCase):
 
     def check(self, formats, tolerance):
         cluster = self.enterContext(dev("--model", "echo", FAKE_CARDS="A100:80:8192," * 2, IZAR_ADAPTER_BYTES=BUDGET))
+        cluster.wait_longer_for_replicas()
         api = cluster.client
         folders = [write_adapter(BASE, cluster.folder / str(seed), seed) for seed in range(3)]
         for name, folder, options in (

@@ -152,11 +152,11 @@ class Contract(Guarded):
     def test_the_guard_reads_the_masked_prompt_without_any_key(self):
         self.set_list("[staff] mask\nAnn\n")
         answer = self.chat(f"Ann has {self.key['key']}", user="teller-7")
-        [check] = self.service.checks
+        # An answer of the previous test may still be judged.
+        [check] = [one for one in self.service.checks if one["request_data"]["user_api_key_team_id"] == self.project]
         self.assertRegex(check["texts"][0], r"^\*\*\* has ")
         self.assertEqual(check["structured_messages"], [{"role": "user", "content": check["texts"][0]}])
         self.assertEqual((check["input_type"], check["litellm_call_id"]), ("request", answer._request_id))
-        self.assertEqual(check["request_data"]["user_api_key_team_id"], self.project)
         self.assertEqual(check["additional_provider_specific_params"], {"level": 2})
         self.assertNotRegex(json.dumps(check), f"{self.key['key'][-12:]}|teller")
         self.assertIn("guard=names", self.record(answer._request_id)["parameters"])
