@@ -57,12 +57,11 @@ class Programs(unittest.TestCase):
         for name in ("izar", "izar-controller", "izar-agent"):
             self.assertRegex(self.testbed.run(ARM_PROGRAMS / name, "--version"), rf"^{name} \d")
 
-    def test_the_agent_computes_with_the_best_kernels_of_its_processor(self):
+    def test_the_agent_computes_with_neon(self):
+        """`tests/arm/run` tries the other processors."""
         bench = ["bench", "engine", f"--model={GOLDEN}", "--quant=int4", "--prompt=8", "--batch=1", "--threads=1"]
         bench += ["--tokens=4", "--rounds=1", "--cache-mb=8"]
-        for processor, kernels in (("neoverse-n1", "neon-dot"), ("max", "neon-i8mm"), ("cortex-a72", "portable")):
-            self.testbed.environment["QEMU_CPU"] = processor
-            self.assertIn(f"kernels {kernels}\n", self.testbed.run(ARM_PROGRAMS / "izar-agent", *bench))
+        self.assertIn("kernels neon-dot\n", self.testbed.run(ARM_PROGRAMS / "izar-agent", *bench))
 
 
 class Agent(unittest.TestCase):
