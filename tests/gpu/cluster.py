@@ -66,7 +66,7 @@ class Cluster:
             config.write(f"\n[limits]\nreplica_wait_ms = {LIMIT_S * 1000}\n")
         [controller] = [process for process in self.ready["processes"] if process["role"] == "controller"]
         os.kill(controller["pid"], signal.SIGKILL)
-        line = [PROGRAMS / "izar", "--socket", controller["admin_socket"], "tenants", "list"]
+        line = [str(PROGRAMS / "izar"), "--socket", controller["admin_socket"], "tenants", "list"]
         until(lambda: subprocess.run(line, capture_output=True, check=False).returncode == 0)
 
     def worker(self, deployment: str, *states: str) -> Any:
