@@ -124,7 +124,7 @@ impl Run {
         self.report(&format!("a context of {context} tokens"))
     }
 
-    /// Each adapter computes whole chunks. Its steps have larger tensors, because they cannot fuse the gate.
+    /// Each adapter computes whole chunks. Its rows have larger tensors, because they cannot fuse the gate.
     fn adapters(&mut self, base: &Base) -> Result<()> {
         let adapter = training::Run::new(base, ADAPTER_RANK).adapter;
         let file = adapter.to_bytes();

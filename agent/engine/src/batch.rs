@@ -275,6 +275,7 @@ impl Batcher {
         prompts.sort_by_key(|s| s.class);
         self.under_way = Work {
             is_unusual: urgent_only || self.is_encoding,
+            has_adapters: prompts.iter().chain(&answers).any(|s| s.adapter.is_some()),
             ..Work::default()
         };
         self.stepping.clear();

@@ -37,6 +37,8 @@ pub struct Work {
     /// Whether the step computes only urgent sequences, or also encodes an image. Then it says nothing
     /// about the usual time between two tokens.
     pub is_unusual: bool,
+    /// Whether any of its sequences has an adapter.
+    pub has_adapters: bool,
 }
 
 impl Pace {

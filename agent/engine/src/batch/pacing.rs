@@ -1,6 +1,7 @@
 //! Drives the planner with the modelled times of a card, and measures what users would see.
 
 use izar_common::chat::{JobEvent, Token};
+use izar_models::adapter::Lora;
 use izar_sizing::{CARD_CHUNK, CARD_PAIRS};
 
 use super::{Batcher, Grammars, Limits, Pace};
@@ -258,6 +259,31 @@ fn chunks_are_largest_alone_or_with_a_small_model() {
     worker.prompt(PROMPT);
     let chunks = worker.prompt(PROMPT).chunks;
     assert_eq!(chunks[0], CARD_CHUNK - 1, "the answer has a row");
+}
+
+#[test]
+fn a_step_with_an_adapter_has_half_the_rows_whoever_uses_it() {
+    let small = Card {
+        token: 4e-5,
+        ..USUAL
+    };
+    let adapted = |prompt, max_tokens| {
+        let mut worker = Worker::new(small, 2 * PROMPT);
+        let job = job(&vec![10; prompt], &[], max_tokens);
+        let ended = worker.batcher.submit_with(0, job, Some(Lora::of([])));
+        assert_eq!(ended, None);
+        worker
+    };
+
+    let (mut worker, mut timed) = (adapted(PROMPT, 1), Timed::default());
+    while !worker.step(&mut timed) {}
+    assert_eq!(timed.chunks, [CARD_CHUNK / 2; 4]);
+    assert_eq!(worker.prompt(PROMPT).chunks, [CARD_CHUNK; 2]);
+
+    let mut worker = adapted(200, u32::MAX);
+    worker.prompt(PROMPT);
+    let chunks = worker.prompt(PROMPT).chunks;
+    assert_eq!(chunks[0], CARD_CHUNK / 2 - 1, "the answer has a row");
 }
 
 #[test]

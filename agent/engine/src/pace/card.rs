@@ -196,8 +196,13 @@ fn most_tokens(answers: Work, prompts: &[Range<usize>], is_quick: impl Fn(Work) 
         work.tokens * work.longest <= CARD_PAIRS && is_quick(work)
     };
     let waiting: usize = prompts.iter().map(Range::len).sum();
-    // The warm-up has met no step with more rows than a chunk.
-    let room = CARD_CHUNK.saturating_sub(answers.answers).max(LARGE);
+    // The warm-up has met no step with more rows than a chunk. Adapters cannot fuse the gate, which doubles
+    // the largest tensor of a row. The allocator's pages would grow with it, beyond what a full card has left.
+    let rows = match answers.has_adapters {
+        true => CARD_CHUNK / 2,
+        false => CARD_CHUNK,
+    };
+    let room = rows.saturating_sub(answers.answers).max(LARGE);
     let (mut most, mut too_many) = (1, waiting.min(room) + 1);
     while most + 1 < too_many {
         let middle = most.midpoint(too_many);
