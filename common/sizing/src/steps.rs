@@ -61,9 +61,11 @@ impl Footprint {
             (CARD_CHUNK.min(CARD_PAIRS / context) + answers).next_multiple_of(BUCKET);
         // An answer's logits exist three times: as sums, as a result, and in the draw.
         let logits = 3 * answers * self.config.vocabulary;
-        // The scores have a page, the other tensors another, and smaller pages are still in use as they grow.
         let pairs = (rows * context.min(CARD_PAIRS / CARD_CHUNK)).max(longest_rows * context);
-        rows * self.row_numbers(engine) + logits + 3 * self.score_numbers(pairs)
+        // Each tensor of scores has a page, and smaller pages are still in use as they grow. All other
+        // tensors share one more.
+        let page = self.widest(|layer| scores(layer, pairs));
+        rows * self.row_numbers(engine) + logits + 2 * self.score_numbers(pairs) + page
     }
 
     fn graph_numbers(&self, engine: &EngineOptions) -> usize {
@@ -95,14 +97,11 @@ impl Footprint {
         streams + 3 * self.widest(LayerSpec::intermediate) + experts + own_heads
     }
 
-    /// An indexer's scores for so many pairs of tokens. They are allocated in powers of two.
+    /// The most scores that exist at once. A layer that chooses candidates ranks a copy of its own.
     fn score_numbers(&self, pairs: usize) -> usize {
         self.widest(|layer| {
-            let windowed = layer.windowed();
-            let ratio = windowed.map_or(1, |own| own.compression.ratio.max(1));
-            let copies = 1 + usize::from(windowed.is_some_and(|own| own.candidates.is_some()));
-            let scores = copies * pairs.div_ceil(ratio).next_power_of_two();
-            layer.indexer.map_or(0, |_| scores)
+            let has_copy = layer.windowed().is_some_and(|own| own.candidates.is_some());
+            (1 + usize::from(has_copy)) * scores(layer, pairs)
         })
     }
 
@@ -114,4 +113,12 @@ impl Footprint {
 /// The part of [`Footprint::step_bytes`] that NCCL takes as the cards connect. A worker measures it instead.
 pub fn connection_bytes(engine: &EngineOptions) -> u64 {
     u64::from(engine.split.max(1).next_power_of_two().ilog2()) * CONNECTION_BYTES
+}
+
+/// An indexer's scores for so many pairs of tokens. They are allocated in powers of two.
+fn scores(layer: &LayerSpec, pairs: usize) -> usize {
+    let windowed = layer.windowed();
+    let ratio = windowed.map_or(1, |own| own.compression.ratio.max(1));
+    let scores = pairs.div_ceil(ratio).next_power_of_two();
+    layer.indexer.map_or(0, |_| scores)
 }
