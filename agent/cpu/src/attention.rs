@@ -39,6 +39,9 @@ pub const TOKENS: usize = LANES;
 /// Most queries that are computed together, so that their scores stay in the fast caches.
 const QUERIES: usize = 24;
 
+/// Fewest numbers of queries, keys and values that a task prepares and stores.
+const STORED: usize = 1024;
+
 /// A number format of the cache.
 pub trait Stored: Copy + Send + Sync + 'static {
     const ZERO: Self;
@@ -164,16 +167,19 @@ pub fn grouped<T: Stored>(
         Parts::new(keys),
         Parts::new(values),
     );
-    pool::split(rows, 2048_usize.div_ceil(shape.row()), |from, to| {
-        for (row, &owner) in (from..to).zip(&owner[from..to]) {
-            let slot = input.spans[owner].slot(row);
+    let group = shape.heads / shape.kv_heads;
+    let least = STORED.div_ceil(shape.row() / shape.kv_heads);
+    pool::split(rows * shape.kv_heads, least, |from, to| {
+        let mut key = vec![0.0; shape.dim];
+        for at in from..to {
+            let (row, head) = (at / shape.kv_heads, at % shape.kv_heads);
+            let slot = input.spans[owner[row]].slot(row);
             // SAFETY: each row of the step has its own queries and its own slot in the cache,
-            // because the planner never assigns a slot twice. One task handles each row.
-            let queries = unsafe { parts.0.part(row * width, width) };
-            dispatch!(isa, simd => store(simd, &shape, &input, row, slot, queries, &parts.1, &parts.2));
+            // because the planner never assigns a slot twice. One task handles each key head of a row.
+            let queries = unsafe { parts.0.part(at * group * shape.dim, group * shape.dim) };
+            dispatch!(isa, simd => store(simd, &shape, &input, (row, head), slot, queries, &mut key, &parts.1, &parts.2));
         }
     });
-    let group = shape.heads / shape.kv_heads;
     let tiles = tiles(input.spans, shape.kv_heads, (QUERIES / group).max(1));
     let (keys, values) = (&*keys, &*values);
     let out = Parts::new(out);
@@ -260,16 +266,17 @@ fn tiles(spans: &[Span], kv_heads: usize, rows: usize) -> Vec<Tile> {
     tiles
 }
 
-/// Stores a row's keys and values, and prepares its queries.
+/// Stores a key head of a row with its value, and prepares its group of queries. `key` is room for one head.
 #[inline(always)]
-#[expect(clippy::too_many_arguments, reason = "what one row needs")]
+#[expect(clippy::too_many_arguments, reason = "what one head needs")]
 fn store<S: Simd, T: Stored>(
     simd: S,
     shape: &Grouped,
     input: &GroupedInput<'_>,
-    row: usize,
+    (row, head): (usize, usize),
     (block, token): (usize, usize),
     queries: &mut [f32],
+    key: &mut [f32],
     keys: &Parts<'_, T>,
     values: &Parts<'_, T>,
 ) {
@@ -282,44 +289,31 @@ fn store<S: Simd, T: Stored>(
     let (q, kv) = input.qkv[row * shape.row()..][..shape.row()].split_at(shape.heads * dim);
     let (k, v) = kv.split_at(shape.kv_heads * dim);
 
-    for (from, to) in q.chunks_exact(dim).zip(queries.chunks_exact_mut(dim)) {
+    let group = q[head * queries.len()..].chunks_exact(dim);
+    for (from, to) in group.zip(queries.chunks_exact_mut(dim)) {
         turn_head(from, input.norms.map(|n| (n.0, n.2)), cos, sin, to);
         to.iter_mut().for_each(|x| *x *= shape.scale);
     }
-    let mut key = [0.0; 1024];
-    assert!(dim <= key.len(), "a head is not that wide");
-    for head in 0..shape.kv_heads {
-        turn_head(
-            &k[head * dim..][..dim],
-            input.norms.map(|n| (n.1, n.2)),
-            cos,
-            sin,
-            &mut key[..dim],
-        );
-        // The keys of a block's tokens are interleaved, so other rows may write between the
-        // elements of this one. That is why each element is written separately, and never through a
-        // slice.
-        let first = (block * shape.kv_heads + head) * dim * TOKENS + token;
-        for (d, chunk) in key[..dim].chunks(LANES).enumerate() {
-            let mut lanes = [0.0; LANES];
-            lanes[..chunk.len()].copy_from_slice(chunk);
-            let stored = T::narrow(simd, &lanes);
-            for (i, &stored) in stored[..chunk.len()].iter().enumerate() {
-                // SAFETY: only this row writes this element.
-                let to = unsafe { keys.part(first + (d * LANES + i) * TOKENS, 1) };
-                to[0] = stored;
-            }
+    let key_norm = input.norms.map(|n| (n.1, n.2));
+    turn_head(&k[head * dim..][..dim], key_norm, cos, sin, key);
+    // The keys of a block's tokens are interleaved, so other rows may write between the elements of
+    // this one. That is why each element is written separately, and never through a slice.
+    let first = (block * shape.kv_heads + head) * dim * TOKENS + token;
+    for (d, chunk) in key.chunks(LANES).enumerate() {
+        let mut lanes = [0.0; LANES];
+        lanes[..chunk.len()].copy_from_slice(chunk);
+        let stored = T::narrow(simd, &lanes);
+        for (i, &stored) in stored[..chunk.len()].iter().enumerate() {
+            // SAFETY: only this head of this row writes this element.
+            let to = unsafe { keys.part(first + (d * LANES + i) * TOKENS, 1) };
+            to[0] = stored;
         }
-        let width = shape.value_width();
-        // SAFETY: only this row writes this range.
-        let to = unsafe {
-            values.part(
-                ((block * shape.kv_heads + head) * TOKENS + token) * width,
-                width,
-            )
-        };
-        store_row(simd, &v[head * dim..][..dim], to);
     }
+    let width = shape.value_width();
+    let first = ((block * shape.kv_heads + head) * TOKENS + token) * width;
+    // SAFETY: only this head of this row writes this range.
+    let to = unsafe { values.part(first, width) };
+    store_row(simd, &v[head * dim..][..dim], to);
 }
 
 /// Normalizes a head with a weight and an epsilon, if the model has them, and rotates it.

@@ -132,18 +132,19 @@ pub fn index_scores(
     let channels = dim.next_multiple_of(LANES);
     let size = heads.div_ceil(LANES) * channels;
     let mut paired = Scratch::new(keys.counts.len() * size);
-    pool::chunks(&mut paired, size, |row, paired| {
-        let tiles = queries[row * heads * dim..][..heads * dim].chunks(LANES * dim);
-        for (tile, paired) in tiles.zip(paired.chunks_mut(channels)) {
-            pair_up(tile, dim, 0, paired);
-        }
+    pool::chunks(&mut paired, LANES, |vector, paired| {
+        let (row, line) = (vector * LANES / size, vector * LANES % size);
+        let own = &queries[row * heads * dim..][..heads * dim];
+        let tile = &own[line / channels * LANES * dim..];
+        pair_up(tile, dim, line % channels, paired);
     });
 
-    // Equally many tasks for each thread. The end of each row may add one.
+    // Equally many tasks for each thread, and at least two, so that others can relieve a slow one. The end
+    // of each row may add one.
     let wanted = out
         .len()
         .div_ceil(INDEXED)
-        .next_multiple_of(pool::threads());
+        .next_multiple_of(2 * pool::threads());
     let wanted = (wanted + 1).saturating_sub(keys.counts.len()).max(1);
     let each = out
         .len()
