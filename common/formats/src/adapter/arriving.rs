@@ -106,8 +106,11 @@ pub(super) fn shapes<'a>(
         let [rank, inputs] = sizes(&format!("{PREFIX}{layer}{A}"))?;
         let name = format!("{PREFIX}{layer}{B}");
         let [outputs, columns] = sizes(&name)?;
-        if columns != rank || rank > RANK_LIMIT {
-            return Err(bad(&name, "must have the rank of its A, at most 128"));
+        if columns != rank {
+            return Err(bad(&name, "must have the rank of its A"));
+        }
+        if rank > RANK_LIMIT {
+            return Err(bad(&name, "has too high a rank; train with at most 128"));
         }
         let shape = Shape {
             rank,

@@ -1,6 +1,6 @@
 //! PEFT's `adapter_config.json`: how strongly an adapter counts, and whether it is plain LoRA.
 //!
-//! Which layers are adapted follows from the tensors, so `target_modules` and `modules_to_save` are not read.
+//! Which layers are adapted follows from the tensors. `target_modules` only shows whether both files belong together.
 
 use serde_json::{Value, json};
 
@@ -31,6 +31,8 @@ pub struct Settings {
     pub base: Option<String>,
     /// Set if all layers have this rank.
     rank: Option<f64>,
+    /// `target_modules`, if it lists names. Empty for a regular expression.
+    targets: Vec<String>,
     alpha: f32,
     /// `alpha_pattern`: other values for the layers whose names end like this.
     alphas: Vec<(String, f32)>,
@@ -51,9 +53,12 @@ impl Settings {
         };
         let base = config["base_model_name_or_path"].as_str();
         let has_one_rank = is_off(&config["rank_pattern"]);
+        let targets = config["target_modules"].as_array().into_iter().flatten();
+        let targets = targets.filter_map(Value::as_str).map(str::to_owned);
         Ok(Self {
             base: base.filter(|name| !name.is_empty()).map(str::to_owned),
             rank: config["r"].as_f64().filter(|_| has_one_rank),
+            targets: targets.collect(),
             alpha: number("lora_alpha", &config["lora_alpha"])?,
             alphas: alphas(&config["alpha_pattern"])?,
             is_stabilized,
@@ -65,6 +70,12 @@ impl Settings {
         if let Some(stated) = self.rank.filter(|stated| *stated != rank as f64) {
             return Err(bad(format!(
                 "`r` is {stated}, but `{layer:.200}` has the rank {rank}; use the file that was saved with these weights"
+            )));
+        }
+        // PEFT would leave such a layer out.
+        if !self.targets.is_empty() && !self.targets.iter().any(|key| selects(key, layer)) {
+            return Err(bad(format!(
+                "`target_modules` does not list `{layer:.200}`; use the file that was saved with these weights"
             )));
         }
         let mut matches = self.alphas.iter().filter(|(key, _)| selects(key, layer));
@@ -148,7 +159,7 @@ fn alphas(pattern: &Value) -> Result<Vec<(String, f32)>, Error> {
     Ok(alphas)
 }
 
-/// Whether a key of `alpha_pattern` applies to a layer.
+/// Whether a key of `alpha_pattern` or `target_modules` applies to a layer.
 fn selects(key: &str, layer: &str) -> bool {
     match key.strip_prefix('^') {
         Some(whole) => whole == layer,
@@ -187,6 +198,9 @@ mod tests {
         for (options, expected) in [
             (r#""r": 4"#, 1.0),
             (r#""use_rslora": true"#, 2.0),
+            (r#""target_modules": ["q_proj", "up_proj"]"#, 1.0),
+            (r#""target_modules": ["model.layers.11.mlp.up_proj"]"#, 1.0),
+            (r#""target_modules": ".*_proj""#, 1.0),
             (r#""r": 8, "rank_pattern": {"up_proj": 4}"#, 1.0),
             (r#""alpha_pattern": {"mlp.up_proj": 2}"#, 0.25),
             (
@@ -202,6 +216,7 @@ mod tests {
     fn what_could_be_misread_is_refused_by_name() {
         for option in [
             r#""r": 8"#,
+            r#""target_modules": ["q_proj", "1.mlp.up_proj"]"#,
             r#""use_dora": true"#,
             r#""use_rslora": "true""#,
             r#""init_lora_weights": "pissa_niter_16""#,
