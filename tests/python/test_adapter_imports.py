@@ -144,7 +144,7 @@ class Importing(Cluster):
         return connection
 
 
-class Imports(Importing):
+class WithWideModel(Importing):
     OPTIONS = "--embeddings false"
     WIDTH = 1024
 
@@ -158,6 +158,8 @@ class Imports(Importing):
         files = {"file": (folder / WEIGHTS).read_bytes(), "config": (folder / CONFIG).read_bytes()}
         return self.call("POST", ROUTE, files=files | {"model": (None, model), "suffix": (None, "late")})
 
+
+class Imports(WithWideModel):
     def test_the_api_and_the_command_line_store_the_same(self):
         folder = self.adapter(lora_shapes(128, width=self.WIDTH), "BF16", use_rslora=True)
         names = [self.post(folder, "wide").json()["id"], self.imported(folder, "wide")]
@@ -202,6 +204,20 @@ class Imports(Importing):
         self.assertEqual((self.folder / "kept").stat().st_mode & 0o777, 0o700)
         self.assertTrue(warns("wide"))
 
+    def test_the_manuals_example_imports_a_folder(self):
+        self.adapter(lora_shapes())
+        page = (ROOT / "docs/reference/adapter-imports.md").read_text()
+        code = re.search(r"(?s)```python\n(.*?)```", page)[1].replace("smollm2-135m", "llama")
+        variables = {"OPENAI_BASE_URL": f"{self.endpoints[0]}/v1", "OPENAI_API_KEY": self.ready["key"]}
+        name = subprocess.check_output(
+            [sys.executable, "-c", code], cwd=self.folder, env=os.environ | variables, text=True
+        )
+        self.assertNotEqual(self.answer(name.split()[0]), self.answer("llama"))
+
+
+class Refusals(WithWideModel):
+    """No import succeeds here. Its texts would reach the disk later, while another test compares the sizes."""
+
     def test_a_refusal_names_its_cause_and_stores_nothing(self):
         before = self.stored_bytes()
 
@@ -222,6 +238,7 @@ class Imports(Importing):
         ):
             check(self.adapter(lora_shapes() | shapes), cause)
         check(self.adapter(lora_shapes(), init_lora_weights="pissa"), "pissa_convert")
+        check(self.adapter(lora_shapes(), target_modules=["up_proj"]), "`target_modules` does not list")
 
         folder = self.adapter(lora_shapes())
         start = (folder / WEIGHTS).read_bytes()[:-4]
@@ -262,16 +279,6 @@ class Imports(Importing):
             self.assertIn("another base model", third.result().text)
         until(lambda: not self.spools())
         self.assertEqual(self.stored_bytes(), before)
-
-    def test_the_manuals_example_imports_a_folder(self):
-        self.adapter(lora_shapes())
-        page = (ROOT / "docs/reference/adapter-imports.md").read_text()
-        code = re.search(r"(?s)```python\n(.*?)```", page)[1].replace("smollm2-135m", "llama")
-        variables = {"OPENAI_BASE_URL": f"{self.endpoints[0]}/v1", "OPENAI_API_KEY": self.ready["key"]}
-        name = subprocess.check_output(
-            [sys.executable, "-c", code], cwd=self.folder, env=os.environ | variables, text=True
-        )
-        self.assertNotEqual(self.answer(name.split()[0]), self.answer("llama"))
 
 
 class Large:
