@@ -35,14 +35,17 @@ mod ports;
 mod requests;
 mod serving;
 
-/// How long running requests may take to finish during shutdown.
-const DRAIN: Duration = Duration::from_secs(10);
+/// The least time that serving tasks get to end during shutdown.
+const LEAST_DRAIN: Duration = Duration::from_secs(10);
+/// Time beyond `limits.shutdown_ms`, in which interrupted requests are recorded.
+const DRAIN_MARGIN: Duration = Duration::from_secs(2);
 
 /// A running controller.
 pub struct Daemon {
     supervised: tasks::Serving,
     /// Tasks that serve requests. They end first, so that turns can still be closed.
     serving: Background,
+    drain_limit: Duration,
     node: Node,
     health: Arc<Health>,
     certificates: Arc<tls::Certificates>,
@@ -143,6 +146,7 @@ impl Daemon {
         Ok(Self {
             supervised: tasks::Serving::begin(),
             serving,
+            drain_limit: LEAST_DRAIN.max(config.limits.shutdown() + DRAIN_MARGIN),
             node,
             health: requests.handles.health,
             certificates,
@@ -172,11 +176,11 @@ impl Daemon {
         self.health.drain(true);
         let drain = async {
             self.serving.end.cancel();
-            if tokio::time::timeout(DRAIN, self.serving.ended())
+            if tokio::time::timeout(self.drain_limit, self.serving.ended())
                 .await
                 .is_err()
             {
-                log::warn!(limit_ms = DRAIN.as_millis() as u64; "stopped waiting for running requests");
+                log::warn!(limit_ms = self.drain_limit.as_millis() as u64; "stopped waiting for running requests");
             }
         };
         let stopped = self.node.stop(end, drain).await;

@@ -878,9 +878,9 @@ class Stops(Calls):
         process = self.controllers()[0]["pid"]
         os.kill(process, signal.SIGTERM)
         self.rest(connection)
-        # The running request has kept the controller alive.
-        running.setblocking(False)
-        self.assertRaises(BlockingIOError, running.recv, 1)
+        # The running request keeps the controller alive, for longer than it would by default.
+        running.settimeout(13)
+        self.assertRaises(TimeoutError, running.recv, 1)
         self.kill(0)
         self.recover()
 

@@ -89,8 +89,8 @@ pub struct Limits {
     /// each closes with its next answer. Closing an idle one could collide with a request. A part
     /// of `shutdown_ms`. Default 1000.
     pub drain_ms: u64,
-    /// When the daemon stops, milliseconds for running requests to finish. Must be less than the 10
-    /// s that all parts of the daemon have together. Default 8000.
+    /// When the daemon stops, milliseconds for running requests to finish. Keep it well below the
+    /// time after which the daemon is killed: 60 s under systemd, 30 s in containers. Default 8000.
     pub shutdown_ms: u64,
 }
 
