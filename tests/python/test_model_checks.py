@@ -132,6 +132,13 @@ class Scripted(Checks):
         self.assertIn("echo: question 8 failed", done.stderr)
         self.assert_refused("compare echo script --questions own.txt", "no column of questions")
 
+    def test_a_comparison_warns_if_every_answer_is_cut(self):
+        (self.folder / "one.csv").write_text("question,expected\nWhat is the capital of France?,Paris\n")
+        for tokens, warns in ((1, True), (500, False)):
+            done = self.models(f"compare echo echo --questions one.csv --max-tokens {tokens}")
+            self.assertIn("answers differ", done.stdout, done.stderr)
+            self.assertEqual("raise --max-tokens" in done.stdout, warns, done.stdout)
+
 
 class External(Checks):
     @classmethod

@@ -116,7 +116,8 @@ async fn ask_all(
     options: &Options,
 ) -> anyhow::Result<Vec<Reply>> {
     let name = printable::line(model.name);
-    eprintln!("{name}: asking {} questions", questions.len());
+    let plural = if questions.len() == 1 { "" } else { "s" };
+    eprintln!("{name}: asking {} question{plural}", questions.len());
     let mut pending = stream::iter(questions)
         .map(|question| ask(model, question, options))
         .buffered(options.concurrency.into());

@@ -117,11 +117,15 @@ impl Summary {
             &[a.cells("A", self.judged), b.cells("B", self.judged)],
         );
         let answered = self.questions.len() - self.left_out;
-        format!(
-            "{text}\n{} of {answered} answers differ.\n{}\n",
+        text += &format!(
+            "\n{} of {answered} answers differ.\n{}\n",
             self.differing,
             self.conclusion()
-        )
+        );
+        if answered > 0 && self.models.iter().any(|side| side.cut == answered) {
+            text += "All answers of a model were cut, so this may mislead; raise --max-tokens.\n";
+        }
+        text
     }
 
     fn conclusion(&self) -> String {
