@@ -1,6 +1,6 @@
 //! Measures the history of a week with 1,000 projects and ten models.
 //!
-//! `cargo run --release -p izar-history --example week [REQUESTS]`. Requests are spread evenly, so that hardly
+//! `cargo run -p izar-history --example week [REQUESTS]`. Requests are spread evenly, so that hardly
 //! any two share a counter, which is the worst case. Each measurement has a process of its own.
 
 use std::fs;
