@@ -8,7 +8,6 @@ app.kubernetes.io/component: {{ last . }}
 {{/* What all pods have in common. Takes (list $ "controller"). */}}
 {{- define "izar.pod" -}}
 {{- $root := first . -}}
-{{- include "izar.checkTypes" $root -}}
 {{- $values := get $root.Values (last .) -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
@@ -38,13 +37,16 @@ securityContext:
   {{- $kind = "preferredDuringSchedulingIgnoredDuringExecution" -}}
   {{- $term = dict "weight" 100 "podAffinityTerm" $term -}}
 {{- end -}}
-{{- $affinity := $values.affinity | default dict | deepCopy -}}
+{{- $affinity := deepCopy $values.affinity -}}
 {{- $apart := $affinity.podAntiAffinity | default dict -}}
 {{- $_ := set $apart $kind (append (get $apart $kind | default list) $term) -}}
 affinity: {{ set $affinity "podAntiAffinity" $apart | toJson }}
 {{- with $values.topologySpreadConstraints }}
 topologySpreadConstraints:
   {{- range . }}
+  {{- if not (kindIs "map" .) }}
+  {{- fail (printf "topologySpreadConstraints is a list of tables; found %s" (toJson .)) }}
+  {{- end }}
   - {{ set (deepCopy .) "labelSelector" (.labelSelector | default $siblings) | toJson }}
   {{- end }}
 {{- end }}
@@ -78,7 +80,7 @@ securityContext:
 - name: MODEL_REPLICAS
   value: {{ quote .Values.agent.replicas }}
 - name: MODEL_OPTIONS
-  {{- $options := $model.options | default "" | toString }}
+  {{- $options := $model.options }}
   {{- if and .Values.agent.gpus $model.path (not (contains "--device" $options)) }}
   {{- $options = print "--device cuda:0 " $options }}
   {{- end }}

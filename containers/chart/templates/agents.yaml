@@ -1,3 +1,4 @@
+{{- include "izar.checkTypes" . }}
 {{- $agent := .Values.agent }}
 {{- $resources := deepCopy $agent.resources }}
 {{- if $agent.gpus }}

@@ -1,3 +1,4 @@
+{{- include "izar.checkTypes" . }}
 {{- if include "izar.waitsForModel" . }}
 {{- $controller := .Values.controller }}
 # Where the last controller says whether it has deployed the model. The port takes no input, and names no model.
@@ -33,7 +34,7 @@ spec:
       labels: {{- include "izar.labels" (list $ "model") | nindent 8 }}
     spec:
       {{- include "izar.pod" (list $ "controller") | nindent 6 }}
-      affinity: {{ pick ($controller.affinity | default dict) "nodeAffinity" | toJson }}
+      affinity: {{ pick $controller.affinity "nodeAffinity" | toJson }}
       restartPolicy: Never
       containers:
         - name: wait

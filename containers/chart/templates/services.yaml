@@ -1,3 +1,4 @@
+{{- include "izar.checkTypes" . }}
 {{- $addresses := .Values.controller.clusterIPs }}
 {{- if not (has (len $addresses) (list 0 3)) }}
 {{- fail "controller.clusterIPs needs three addresses, or none" }}

@@ -123,6 +123,13 @@ class Templates(unittest.TestCase):
             "agent.topologySpreadConstraints": {"maxSkew": 1},
             "agent.priorityClassName": {"name": "high"},
             "model.wait": 0,
+            "model.options": ["--split", 8],
+            "model.volume": "models",
+            "agent.replicas": "two",
+            "agent.gpus": True,
+            "agent.env": {"NCCL_DEBUG": "WARN"},
+            "controller.config": {"log": {"level": "debug"}},
+            "controller.extraSecrets": "store-ca",
         }.items():
             table, key = name.split(".")
             with self.subTest(name), self.assertRaisesRegex(Exception, f"{name} is .*; found"):
@@ -132,6 +139,14 @@ class Templates(unittest.TestCase):
         plain = {"to": PLACE, "everySeconds": 2592000, "incremental": False}
         quoted = {"to": PLACE, "everySeconds": "2592000", "incremental": "false"}
         self.assertEqual(render({"backup": quoted}), render({"backup": plain}))
+        model = EVERYTHING["model"]
+        self.assertEqual(render({"model": model, "agent": {"gpus": "0"}}), render({"model": model}))
+
+    def test_blank_values_keep_their_defaults(self):
+        for blank in (None, ""):
+            controller = dict.fromkeys(("drainSeconds", "noticeSeconds", "config", "clusterIPs", "extraSecrets"), blank)
+            values = {"controller": controller, "agent": {"gpus": blank}, "backup": {"to": PLACE, "everySeconds": blank}}
+            self.assertEqual(render(values), render({"backup": {"to": PLACE}}))
 
     def test_the_model_s_options_may_have_quotes_and_several_lines(self):
         objects = render({"model": {"options": '--engine-option x={"a":1}\n--split 2'}})
@@ -166,6 +181,14 @@ class Templates(unittest.TestCase):
             render({"controller": {"clusterIPs": ["10.0.0.1"]}})
         with self.assertRaisesRegex(helm.HelmError, "must be s3://"):
             render({"backup": {"to": "backups/izar"}})
+        with self.assertRaisesRegex(helm.HelmError, "everySeconds must be at least 1"):
+            render({"backup": {"to": PLACE, "everySeconds": 0}})
+        with self.assertRaisesRegex(helm.HelmError, "model.path is not"):
+            render({"model": {"name": "r1", "volume": MODELS, "pth": "/models/r1"}})
+        with self.assertRaisesRegex(helm.HelmError, "model is a table"):
+            render({"model": None})
+        with self.assertRaisesRegex(helm.HelmError, "a list of tables"):
+            render({"agent": {"topologySpreadConstraints": ["zone"]}})
 
     def test_misspelt_values_are_named(self):
         def notes(values):
