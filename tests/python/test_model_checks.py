@@ -134,8 +134,9 @@ class Scripted(Checks):
 
     def test_a_comparison_warns_if_every_answer_is_cut(self):
         (self.folder / "one.csv").write_text("question,expected\nWhat is the capital of France?,Paris\n")
-        for tokens, warns in ((1, True), (500, False)):
-            done = self.models(f"compare echo echo --questions one.csv --max-tokens {tokens}")
+        # `echo` never ends by itself.
+        for model, warns in (("echo", True), ("script", False)):
+            done = self.models(f"compare {model} script --questions one.csv --max-tokens 20")
             self.assertIn("answers differ", done.stdout, done.stderr)
             self.assertEqual("raise --max-tokens" in done.stdout, warns, done.stdout)
 
