@@ -5,9 +5,6 @@
 {{- if and $model.path (not $model.volume) }}
 {{- fail "model.path is set, but model.volume is not; name the volume that holds the model" }}
 {{- end }}
-{{- if and $model.name $model.volume (not $model.path) }}
-{{- fail "model.name and model.volume are set, but model.path is not; the echo model would answer under that name" }}
-{{- end }}
 {{- if and $backup.to (eq (int $backup.everySeconds) 0) }}
 {{- fail "backup.everySeconds must be at least 1; for no backups, leave backup.to empty" }}
 {{- end }}

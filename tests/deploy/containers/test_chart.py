@@ -183,8 +183,6 @@ class Templates(unittest.TestCase):
             render({"backup": {"to": "backups/izar"}})
         with self.assertRaisesRegex(helm.HelmError, "everySeconds must be at least 1"):
             render({"backup": {"to": PLACE, "everySeconds": 0}})
-        with self.assertRaisesRegex(helm.HelmError, "model.path is not"):
-            render({"model": {"name": "r1", "volume": MODELS, "pth": "/models/r1"}})
         with self.assertRaisesRegex(helm.HelmError, "model is a table"):
             render({"model": None})
         with self.assertRaisesRegex(helm.HelmError, "a list of tables"):
@@ -199,6 +197,7 @@ class Templates(unittest.TestCase):
         self.assertNotIn("no effect", notes(EVERYTHING))
         slips = {"agent": {"gpu": 1}, "backups": {"to": PLACE}, "controller": {"replicas": 5}}
         self.assertIn("spelling: agent.gpu, backups, controller.replicas\n", notes(slips))
+        self.assertIn("echo answers under the name r1.", notes({"model": {"name": "r1", "volume": MODELS}}))
 
 
 class Stopping(unittest.TestCase):
