@@ -22,6 +22,7 @@ GOLDEN = ROOT / "tests/golden/llama"
 CASES = json.loads((GOLDEN / "golden.json").read_bytes())["cases"]
 # The reference adds up its f32 values in another order.
 TOLERANCE = 2e-3
+UNAVAILABLE = {"status": 503}
 
 
 class Mixed(Testbed):
@@ -147,7 +148,9 @@ class Fixture(test_stored.ThirdRestarted):
 
             def ask(query=query):
                 answer = query.ask(self.testbed, node)
-                return None if isinstance(answer, dict) and answer.get("status") == 503 else [answer]
+                # The release answered one query with 503 itself.
+                is_late = answer == UNAVAILABLE and query.answer != UNAVAILABLE
+                return None if is_late else [answer]
 
             [answer] = self.testbed.until(query.line, ask)
             self.assertEqual(list(differences(query.answer, answer, f"{query.line} ")), [])
