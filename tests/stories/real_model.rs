@@ -5,6 +5,7 @@ use izar_tests::cli;
 use izar_tests::client::Client;
 use izar_tests::cluster::{Cluster, Options};
 use izar_tests::prerequisites::Download;
+use izar_tests::waiting::{self, SOON};
 use serde_json::{Value, json};
 
 const CHAT: &str = "/v1/chat/completions";
@@ -24,11 +25,13 @@ pub fn the_small_model_knows_the_capital_of_france() {
         return;
     }
     let cluster = Options::model("smollm2-135m", 1, 1).start();
-    let said = cluster.output();
-    assert!(
-        said.contains("curl") && said.contains(&cluster.ready().endpoint),
-        "a curl line is printed: {said}"
-    );
+    // The ready file appears first.
+    waiting::until("a curl line", SOON, || {
+        let said = cluster.output();
+        let endpoint = cluster.ready().endpoint;
+        anyhow::ensure!(said.contains("curl") && said.contains(&endpoint), "{said}");
+        Ok(())
+    });
     let client = cluster.client();
 
     a_first_question_needs_no_settings(&client);
