@@ -1,5 +1,6 @@
 """Alerts about the other site."""
 
+import itertools
 import shutil
 import unittest
 
@@ -36,14 +37,22 @@ class Partner(unittest.TestCase):
             fired()
             site.start(OTHER)
 
-        with site.proving("IzarPartnerConflict") as fired:
+        weights = itertools.count(2)
+
+        def cause_conflict():
             site.kill(C1)
-            site.izar("tenants set default --weight 2", OTHER)
+            site.izar(f"tenants set default --weight {next(weights)}", OTHER)
             site.kill(OTHER)
             site.start(C1)
-            site.wait("the change", lambda: site.izar("tenants set default --weight 3"))
+            site.wait("the change", lambda: site.izar(f"tenants set default --weight {next(weights)}"))
             site.wait("a scrape", lambda: site.query("izar_partner_connected == 0"))
             site.start(OTHER)
+            site.wait_for_partner(C1)
+            return site.admin("sites")["partner"]["conflicts"]
+
+        with site.proving("IzarPartnerConflict") as fired:
+            # Only the site that merges first may count it, and this Prometheus does not scrape the other.
+            site.wait("a conflict that site a finds", cause_conflict)
             fired()
             self.shift(clocks.HOUR, C1, OTHER)
 
