@@ -29,6 +29,8 @@ def chat():
 
 @test
 def streaming():
+    # An external engine rounds differently once the prompt is in its cache, so both answers must find it there.
+    ask()
     with api.messages.stream(model=MODEL, max_tokens=100, messages=QUESTION) as stream:
         pieces = list(stream.text_stream)
         final = stream.get_final_message()
