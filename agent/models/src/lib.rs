@@ -435,7 +435,11 @@ pub fn check_device(config: &Config, source: &Source, options: &Options) -> Resu
         rows: (memory::CARD_CHUNK + options.max_batch).min(options.max_batch * room.context),
     };
     ops.self_test(options.device, &shapes)
-        .map_err(Error::Device)
+        .map_err(Error::Device)?;
+    // These operations now own the memory for adapters. It must be free again when the cache is sized.
+    drop(ops);
+    options.ops()?.release_memory();
+    Ok(())
 }
 
 /// The format to which floats are converted.
