@@ -183,7 +183,14 @@ fn greedy_continuations_agree_through_the_engine() {
         for job in &mut jobs[golden.cases.len()..] {
             job.sampling.logprobs = Some(1);
         }
-        let answers = answers_with(options.clone(), folder.clone(), (3, usize::MAX), jobs);
+        // A card warms up with every size that these allow, which takes a simulated one long.
+        let longest = golden.cases.last().unwrap();
+        let options = Options {
+            max_batch: 3,
+            max_context: longest.prompt.len() + longest.greedy.len(),
+            ..options.clone()
+        };
+        let answers = answers_with(options, folder.clone(), (3, usize::MAX), jobs);
         for (case, (tokens, logprobs)) in twice.zip(answers) {
             assert_eq!(tokens, case.greedy, "{}", folder.display());
             assert!(
