@@ -1,7 +1,5 @@
 //! The state of a warp: its registers, each with a value for every lane.
 
-use std::array::from_fn;
-
 use half::{bf16, f16};
 
 pub const LANES: usize = 32;
@@ -104,7 +102,7 @@ impl Warp {
         match active {
             Mask::MAX => *old = new,
             _ => {
-                *old = from_fn(|lane| {
+                *old = each(|lane| {
                     if has(active, lane) {
                         new[lane]
                     } else {
