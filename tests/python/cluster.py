@@ -61,7 +61,8 @@ class Cluster(unittest.TestCase):
         cls.ready = json.loads(cls.file.read_text())
         os.environ["SSL_CERT_FILE"] = cls.ready["ca"]
         cls.endpoints = [controller["endpoint"] for controller in cls.controllers()]
-        cls.http = httpx.Client(timeout=30)
+        # On a busy machine, one request may wait for real models, or for several starts of LibreOffice.
+        cls.http = httpx.Client(timeout=300)
         cls.addClassCleanup(cls.http.close)
         # It is about noon in this zone, so no quota resets during a test.
         cls.izar(f"tenants set default --time-zone Etc/GMT{time.gmtime().tm_hour - 12:+}")

@@ -39,7 +39,7 @@ class Disks(Engines):
 
     def admin(self):
         transport = httpx.HTTPTransport(uds=str(self.config(0).with_name("admin.sock")))
-        return self.enterContext(httpx.Client(transport=transport, base_url="http://izar"))
+        return self.enterContext(httpx.Client(transport=transport, base_url="http://izar", timeout=60))
 
     def spare(self, node):
         disks = self.admin().get("/v1/hardware").json()["disks"]

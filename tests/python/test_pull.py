@@ -275,7 +275,7 @@ class Pull(Cluster):
     def test_the_controller_writes_only_to_the_end_of_a_pulls_own_files(self):
         self.pull()
         admin = self.enterContext(
-            httpx.Client(transport=httpx.HTTPTransport(uds=str(self.socket)), base_url="http://izar")
+            httpx.Client(transport=httpx.HTTPTransport(uds=str(self.socket)), base_url="http://izar", timeout=60)
         )
         size = len(self.hub.files[WEIGHTS])
         stored = {"path": "stored", "bytes": size + 1, "sha256": self.stored_weights().name}

@@ -642,8 +642,6 @@ class Llama(Hosting):
             found = subprocess.check_output([ROOT / "tests/engines/run", "llama-path"], text=True)
             os.environ["PATH"] += os.pathsep + found.splitlines()[-1]
         super().setUpClass()
-        # Three real models share the cores.
-        cls.http.timeout = 300
         cls.log = cls.folder / "llama.log"
         cls.ports = {name: services.free_port() for name in ("far", "twin")}
         cls.servers = {name: cls.run_server(port) for name, port in cls.ports.items()}

@@ -65,7 +65,8 @@ class UserFiles(Cluster):
             self.assertIn("line 2: separators", self.run_izar("filters", "set", "default", file).stderr)
             self.assertEqual(self.izar("filters show default")["text"], strict)
 
-        with httpx.Client(transport=httpx.HTTPTransport(uds=str(self.config(0).with_name("admin.sock")))) as admin:
+        transport = httpx.HTTPTransport(uds=str(self.config(0).with_name("admin.sock")))
+        with httpx.Client(transport=transport, timeout=60) as admin:
             answer = admin.put("http://localhost/v1/filters/default", json={"text": typed}).json()
         self.assertIn("line 1: a heading", answer["warnings"][0])
         with self.assertRaisesRegex(openai.BadRequestError, "机密"):
