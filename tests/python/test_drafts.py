@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 import signal
+from itertools import groupby
 from unittest import mock
 
 import openai
@@ -99,7 +100,8 @@ class Drafts(Cluster):
             self.assertGreater(chunks[-1].usage.completion_tokens_details.accepted_prediction_tokens, 0)
             [story] = self.izar(f"explain {chunks[0].id}")["stories"]
             places = [event["worker"] for event in story["events"] if event["what"] == "placed"]
-            self.assertEqual([place == worker["worker"] for place in places], [False, True], json.dumps(story))
+            # A controller may try the stopped worker once more, before it hears that this is not ready.
+            self.assertEqual([one == worker["worker"] for one, _ in groupby(places)], [False, True], json.dumps(story))
 
     def test_a_new_deployment_drafts_with_ngrams_and_keeps_its_draft_model(self):
         self.izar(f"models import {GOLDEN}/llama --name small")

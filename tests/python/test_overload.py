@@ -1,10 +1,12 @@
 """Overload is not mistaken for a fault."""
 
+import json
 import re
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPConnection
 
-import openai
 from cluster import Cluster, until
 
 SECONDS = 40
@@ -34,17 +36,23 @@ class Overload(Cluster):
         self.recover()
         until(lambda: len(self.workers()) == REPLICAS)
         workers, verdicts = self.workers(), self.verdicts()
-        clients = [self.openai(at=at) for at in range(3)]
+        # Plain connections, one for each request. On a busy machine, so many threads could miss the time limit of
+        # a TLS handshake, and httpx's pool may close a connection that another thread has just taken.
+        hosts = [one["plaintext_endpoint"].removeprefix("http://") for one in self.controllers()]
+        headers = {"Authorization": f"Bearer {self.ready['key']}", "Content-Type": "application/json"}
         rate, asked = 2 * MOST_PER_SECOND, []
 
         def ask(n):
             """Whether the queue took the request, and the answer came before the client gave up."""
-            try:
-                client = clients[n % 3]
-                client.completions.create(model="echo", prompt=f"{n} " * 20, max_tokens=TOKENS, timeout=PATIENCE)
-                return True
-            except (openai.APITimeoutError, openai.RateLimitError):
-                return False
+            body = json.dumps({"model": "echo", "prompt": f"{n} " * 20, "max_tokens": TOKENS})
+            with closing(HTTPConnection(hosts[n % 3], timeout=PATIENCE)) as connection:
+                connection.request("POST", "/v1/completions", body, headers)
+                try:
+                    answer = connection.getresponse()
+                except TimeoutError:
+                    return False
+                self.assertIn(answer.status, (200, 429), answer.read())
+                return answer.status == 200
 
         with ThreadPoolExecutor(rate * PATIENCE) as pool:
             began = time.monotonic()
