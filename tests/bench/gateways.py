@@ -161,6 +161,8 @@ def bench(endpoint, connections, seconds, key, pids):
     report = json.loads(done.stdout)
     if report["errors"]:
         print(f"  errors: {report['errors']}", file=sys.stderr)
+    if not report["requests"]:
+        sys.exit(f"{endpoint} finished no request in {seconds} s with {connections} connections; allow more SECONDS")
     cpu = sum(used["cpu_s"] or 0 for used in report["cpu"])
     return {
         "p50": report["latency_ms"]["p50"],

@@ -146,6 +146,10 @@ def full_load(izar: start.Izar, count: int, random: Random, answered: list[str])
             while not stopped.is_set():
                 [(name, load)] = random.choices(list(LOADS.items()), weights)
                 body = client.post(messages=load.make(random)[:2], stream=True, **load.fields).read()
+                # A slow machine's queue is too long for so many clients.
+                if b'"code":"queue_full"' in body:
+                    stopped.wait(1)
+                    continue
                 if b'"finish_reason":"' not in body:
                     raise http.client.HTTPException(f"a request of the load failed: {body[-300:]!r}")
                 answered.append(name)
