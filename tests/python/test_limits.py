@@ -354,8 +354,8 @@ class Calls(Cluster):
     def search(self, **fields):
         return self.post(f"/v1/vector_stores/{self.store().json()['id']}/search", {"query": "a", **fields})
 
-    def document(self, text, tokens=100):
-        path, file = f"/v1/vector_stores/{self.store().json()['id']}/files", self.upload(text).json()["id"]
+    def document(self, text, tokens=100, store=None):
+        path, file = f"/v1/vector_stores/{store or self.store().json()['id']}/files", self.upload(text).json()["id"]
         sizes = {"max_chunk_size_tokens": tokens, "chunk_overlap_tokens": 0}
         added = self.post(path, {"file_id": file, "chunking_strategy": {"type": "static", "static": sizes}})
         if added.is_error:
@@ -652,8 +652,17 @@ class Capacity(Calls):
 
     @exceeds("query of a search")
     def test_query(self, row: Row) -> None:
-        self.search(query="a".rjust(row.limit)).raise_for_status()
-        self.assertIn("no text to search for", failure(self.search(query="a".rjust(row.limit + 1))))
+        store = self.store().json()["id"]
+        self.document("7", store=store)
+
+        def score(query):
+            (found,) = self.post(f"/v1/vector_stores/{store}/search", {"query": query}).json()["data"]
+            return found["score"]
+
+        self.assertGreater(score("4".ljust(row.limit - 1) + "7"), score("4"))
+        self.assertEqual(score("4".ljust(row.limit) + "7"), score("4"))
+        # Leading spaces do not count.
+        self.assertEqual(score("7".rjust(row.limit + 1)), score("7"))
 
     @exceeds("text of a document")
     def test_text(self, row: Row) -> None:
