@@ -11,6 +11,7 @@ import re
 import signal
 import socket
 import subprocess
+import sys
 import tempfile
 import time
 import unittest
@@ -21,13 +22,15 @@ from typing import Any
 import forms
 from steps import Step, blocks, steps
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "python"))
+
+from waiting import HANG_LIMIT_S, LONG_WORK_LIMIT_S, poll  # type: ignore[import-not-found]
+
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = Path(os.environ.get("IZAR", ROOT / "target/debug/izar")).resolve().parent
 PYTHON = ROOT / "target/guides/bin/python"
-# For a download or a training run on a slow machine.
-COMMAND_S = 900
-# For the cluster to reach the state that a page shows.
-SETTLE_S = 120
+# A command may download a model, or train one.
+COMMAND_S: int = LONG_WORK_LIMIT_S
 # These would change the machine. test_server_guides.py runs them on a server in a container.
 NEEDS_SERVER = re.compile(r"(ansible-playbook|systemctl|systemd-\w+|journalctl|usermod|sudo|nvidia-smi) ")
 # These only read, so they are repeated until they show what the page does.
@@ -122,7 +125,7 @@ class Reader(unittest.TestCase):
         code = self.localize(step.code)
         self.assertNotRegex(code, r"https?://(?!127\.0\.0\.1|localhost|198\.18\.)", "add this host to `names`")
         shown = "…" if step.output is None else self.localize(step.output, keep=SECRET)
-        limit = time.monotonic() + (SETTLE_S if READS.match(code) else 0)
+        limit = time.monotonic() + (HANG_LIMIT_S if READS.match(code) else 0)
         while True:
             status, self.printed = self.python(code) if step.is_python else self.shell(code)
             ids = forms.match(shown, self.printed)
@@ -187,7 +190,7 @@ class Reader(unittest.TestCase):
         self.addCleanup(process.terminate)
         return process
 
-    def wait_for(self, command: str, seconds: int = SETTLE_S) -> None:
+    def wait_for(self, command: str, seconds: int = HANG_LIMIT_S) -> None:
         wait(command, lambda: self.shell(command)[0] == 0, seconds)
 
     # The cluster
@@ -204,7 +207,7 @@ class Reader(unittest.TestCase):
 
     def stop(self) -> None:
         self.dev.terminate()
-        self.dev.wait(SETTLE_S)
+        self.dev.wait(HANG_LIMIT_S)
 
     def ready(self) -> Any:
         return json.loads((self.cluster / "ready.json").read_text())
@@ -236,11 +239,8 @@ class Reader(unittest.TestCase):
         self.wait_for(f"curl -fsS --cacert ca.pem {self.ready()['endpoint']}/readyz")
 
 
-def wait(what: str, condition: Callable[[], bool], seconds: int = SETTLE_S) -> None:
-    limit = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < limit, f"waited {seconds} s for: {what}"
-        time.sleep(0.2)
+def wait(what: str, condition: Callable[[], bool], seconds: int = HANG_LIMIT_S) -> None:
+    poll(condition, seconds, what=what)
 
 
 def free_ports(count: int) -> list[int]:

@@ -12,7 +12,7 @@ import sys
 import engine
 import image
 import pytest
-from reader import CHAT, PROGRAMS, ROOT, SECRET, SETTLE_S, Reader
+from reader import CHAT, PROGRAMS, ROOT, SECRET, Reader
 from servers import CLUSTER, CONTROL, CONTROLLERS, SUBNETS, Servers, address, name, until
 from steps import Step, blocks
 
@@ -86,7 +86,7 @@ class OnOneServer(OnServers):
     def wait_for_answer(self):
         """Uses the same key throughout, which must survive every procedure."""
         chat = f"{CHAT} --model echo --key {self.key} --ca /etc/izar/pki/ca.pem --endpoint https://{address('c1')}:8443"
-        until("an answer", lambda: self.on_server(chat), SETTLE_S)
+        until("an answer", lambda: self.on_server(chat))
 
 
 class ByHand(OnOneServer):
@@ -350,4 +350,4 @@ class WithThreeControllers(OnServers):
         return [node for node in CONTROLLERS if SHARED_ADDRESS in self.servers.sh(node, "ip address")]
 
     def ask(self, host):
-        until(f"an answer at {host}", lambda: self.servers.sh("a1", self.chat.replace(address("c1"), host)), SETTLE_S)
+        until(f"an answer at {host}", lambda: self.servers.sh("a1", self.chat.replace(address("c1"), host)))

@@ -30,7 +30,7 @@ class Minio(WithStore):
         process = subprocess.Popen(line, env=variables)
         cls.addClassCleanup(process.wait)
         cls.addClassCleanup(process.kill)
-        until(lambda: httpx.get(f"http://127.0.0.1:{store['port']}/minio/health/cluster").is_success, 180)
+        until(lambda: httpx.get(f"http://127.0.0.1:{store['port']}/minio/health/cluster").is_success)
         connect(store).create_bucket(Bucket=BUCKET)
         return store
 

@@ -41,7 +41,7 @@ class Faults(WithSeaweed, test_objects.Files):
             self.unavailable("did not answer within 3 s", upload, self.openai())
             until(lambda: self.objects() == before and self.izar("objects")["pending_deletions"] == 0)
         until(lambda: self.objects() != before)
-        until(lambda: self.objects() == before, 120)
+        until(lambda: self.objects() == before)
 
     def test_a_refused_deletion_raises_the_alert_and_survives_a_kill(self):
         file = upload(self.openai())
@@ -49,7 +49,7 @@ class Faults(WithSeaweed, test_objects.Files):
             self.openai().files.delete(file)
             self.kill(0)
             self.recover()
-            until(lambda: "IzarObjectStoreFails" in str(self.izar("alerts list")["alerts"]), 180)
+            until(lambda: "IzarObjectStoreFails" in str(self.izar("alerts list")["alerts"]))
             self.assertIn("pending: the object store", self.output("contexts erasures"))
         until(lambda: not self.objects(file))
 
@@ -204,7 +204,7 @@ class Sites(WithSeaweed, test_knowledge.Sites):
         self.change(f"models import {padded_model(self.folder)} --name tiny")
         until(lambda: self.objects("/models/") and not large_files(self.config(A).parent))
         self.serve("tiny", "tiny")
-        until(lambda: self.chat(B, model="tiny").is_success, 180)
+        until(lambda: self.chat(B, model="tiny").is_success)
         until(lambda: not large_files(self.config(B).parent))
         self.assertTrue(self.objects("/models/") & self.objects("Sites/b/"))
         self.change("models undeploy tiny")

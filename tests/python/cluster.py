@@ -10,46 +10,27 @@ import tempfile
 import time
 import unittest
 
+import echo_holds
 import httpx
 from izar_client import APIError, Client, sign
+from waiting import HANG_LIMIT_S, LONG_WORK_LIMIT_S, poll
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 IZAR = os.environ.get("IZAR", ROOT / "target/debug/izar")
 HELLO = {"model": "echo", "prompt": "hello", "max_tokens": 4}
-# The runnable threads for each core that the limits allow for.
-USUAL_LOAD = 4
-# A test that hangs must still end.
-MAX_SLOWDOWN = 6
-SOON_S = 60
 
 
-def slowdown() -> int:
-    """How many times longer than usual work takes now: 1 unless the machine is overloaded."""
-    load = os.getloadavg()[0] / len(os.sched_getaffinity(0))
-    return min(max(round(load / USUAL_LOAD), 1), MAX_SLOWDOWN)
-
-
-def until(condition, seconds=SOON_S):
-    """Waits until `condition` returns something true. Limits of `SOON_S` and more grow with the `slowdown`."""
-    start = time.monotonic()
-    limit = seconds
-    while True:
-        began = time.monotonic()
-        try:
-            seen = condition()
-            if seen:
-                return seen
-        except (APIError, httpx.TransportError, subprocess.CalledProcessError) as error:
-            seen = error
-        if seconds >= SOON_S:
-            limit = max(limit, seconds * slowdown())
-        assert time.monotonic() < start + limit, f"still {seen!r} after {limit} s"
-        time.sleep(min(max(2 * (time.monotonic() - began), 0.05), 0.2))
+def until(condition, seconds=HANG_LIMIT_S):
+    """Waits until `condition` returns something true. A failed request or command counts as false."""
+    return poll(condition, seconds, (APIError, httpx.TransportError, subprocess.CalledProcessError))
 
 
 class Cluster(unittest.TestCase):
     MODEL = "echo"
     OPTIONS = "--echo-next-ms 5 --controllers 3"
+    # Training, reading documents and sending weights have a low priority, so other tests would starve them. Linux
+    # shares the processors among sessions first, so a cluster with much of that work gets a session of its own.
+    OWN_SESSION = False
 
     @classmethod
     def setUpClass(cls):
@@ -61,27 +42,30 @@ class Cluster(unittest.TestCase):
         cls.ready = json.loads(cls.file.read_text())
         os.environ["SSL_CERT_FILE"] = cls.ready["ca"]
         cls.endpoints = [controller["endpoint"] for controller in cls.controllers()]
-        # On a busy machine, one request may wait for real models, or for several starts of LibreOffice.
-        cls.http = httpx.Client(timeout=300)
+        # One request may wait for real models, or for several starts of LibreOffice.
+        cls.http = httpx.Client(timeout=LONG_WORK_LIMIT_S)
         cls.addClassCleanup(cls.http.close)
         # It is about noon in this zone, so no quota resets during a test.
         cls.izar(f"tenants set default --time-zone Etc/GMT{time.gmtime().tm_hour - 12:+}")
 
     @classmethod
-    def start(cls, seconds=60):
+    def start(cls, seconds=HANG_LIMIT_S):
         cls.file.unlink(missing_ok=True)
         line = [IZAR, "dev", "--model", cls.MODEL, *cls.OPTIONS.split()]
         # Another test's cluster would take the well-known port while this one is stopped. A restart keeps its ports.
         if "--api-port" not in line and not (cls.folder / "cluster").exists():
             line += ["--api-port", "0"]
-        cls.dev = subprocess.Popen([*line, "--dir", cls.folder / "cluster", "--ready-file", cls.file], stdout=subprocess.DEVNULL)
+        line += ["--dir", cls.folder / "cluster", "--ready-file", cls.file]
+        variables = os.environ | echo_holds.environment(cls.folder)
+        cls.dev = subprocess.Popen(line, env=variables, stdout=subprocess.DEVNULL, start_new_session=cls.OWN_SESSION)
         cls.addClassCleanup(cls.stop)
-        until(cls.file.exists, seconds)
+        until(lambda: cls.file.exists() or cls.dev.poll() is not None, seconds)
+        assert cls.file.exists(), f"izar dev ended with {cls.dev.returncode}"
 
     @classmethod
     def stop(cls):
         cls.dev.send_signal(signal.SIGINT)
-        cls.dev.wait(SOON_S * slowdown())
+        cls.dev.wait(HANG_LIMIT_S)
 
     @classmethod
     def config(cls, at):
@@ -125,7 +109,11 @@ class Cluster(unittest.TestCase):
     def serve(cls, model, name, options=""):
         """Deploys an imported model, and waits until it is ready."""
         cls.izar(f"models deploy {model} --name {name} {options}")
-        until(lambda: any(one["name"] == name and one["ready"] for one in cls.izar("models list")["deployments"]), 600)
+        until(lambda: any(one["name"] == name and one["ready"] for one in cls.izar("models list")["deployments"]), LONG_WORK_LIMIT_S)
+
+    def hold(self, tokens, deployment="echo"):
+        """During a block, the echo model's answers stop after this many tokens. Yields a function that ends it early."""
+        return echo_holds.hold(self.folder, tokens, deployment)
 
     def change(self, words):
         """Runs a command, and waits until every controller has applied it."""

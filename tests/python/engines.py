@@ -8,6 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from waiting import HANG_LIMIT_S
+
 ROOT = Path(__file__).resolve().parents[2]
 IZAR = Path(os.environ.get("IZAR", ROOT / "target/debug/izar"))
 MOCK = [sys.executable, "-B", str(ROOT / "tests/engines/mock.py")]
@@ -45,7 +47,7 @@ class Agent:
             self.process = subprocess.Popen([*self.wrapper, *command], env=variables, stdin=subprocess.PIPE, stderr=log)
 
     def stop(self) -> None:
-        self.process.communicate(timeout=60)
+        self.process.communicate(timeout=HANG_LIMIT_S)
 
     def happen(self, line: str) -> None:
         with (self.folder / "gpus").open("a") as scenario:

@@ -63,5 +63,5 @@ class WithSeaweed(WithStore):
                 return False
             return True
 
-        until(takes_objects, 180)
+        until(takes_objects)
         return store

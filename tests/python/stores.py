@@ -19,6 +19,7 @@ from unittest import mock
 import boto3
 
 from cluster import IZAR, ROOT, Cluster, until
+from waiting import HANG_LIMIT_S
 
 BUCKET = "backups"
 # Decides by method and path: "down", "slow", "full", "denied", "proxy" (no body), "garbled", or None for no fault.
@@ -131,7 +132,7 @@ class WithStore(Cluster):
         super().setUpClass()
 
     @classmethod
-    def start(cls, seconds: int = 180) -> None:
+    def start(cls, seconds: int = HANG_LIMIT_S) -> None:
         if not cls.uses_store:
             super().start(seconds)
             return

@@ -18,6 +18,7 @@ from pathlib import Path
 
 import httpx
 from cluster import IZAR, ROOT, Cluster, until
+from waiting import LONG_WORK_LIMIT_S
 
 LLAMA = ROOT / "tests/golden/llama"
 ROUTE = "/v1/fine_tuning/adapters"
@@ -295,7 +296,7 @@ class Large:
         self.serve_wide(self.LAYERS, self.WIDTH)
         until(
             lambda: any(one["name"] == "wide" and one["ready"] for one in self.izar("models list", -1)["deployments"]),
-            600,
+            LONG_WORK_LIMIT_S,
         )
         self.source = self.adapter(lora_shapes(128, self.LAYERS, self.WIDTH), lora_alpha=256)
         self.size = (self.source / WEIGHTS).stat().st_size
@@ -363,7 +364,7 @@ class LargeAtTwoSites(Large, Importing):
             expected = self.answer(name)
             self.assertNotEqual(expected, self.answer("wide"))
         with self.phase("replication"):
-            until(lambda: self.call("GET", f"/v1/models/{name}", -1).is_success, 600)
+            until(lambda: self.call("GET", f"/v1/models/{name}", -1).is_success, LONG_WORK_LIMIT_S)
         with self.phase("first answers at the other site"), ThreadPoolExecutor(8) as pool:
             self.assertEqual(list(pool.map(self.answer, [name] * 8, [-1] * 8)), [expected] * 8)
         with self.phase("export"):
@@ -385,7 +386,7 @@ class LargeOnThreeControllers(Large, Importing):
     def test_it_is_imported_after_a_client_left_while_it_was_stored(self):
         with self.phase("aborted import"):
             with self.begin_upload(self.source / WEIGHTS):
-                until(lambda: self.stored_bytes() > 4 * MIB, 600)
+                until(lambda: self.stored_bytes() > 4 * MIB, LONG_WORK_LIMIT_S)
             until(lambda: not self.spools())
             self.check_storage_is_free()
         follower = (self.leader() + 1) % 3

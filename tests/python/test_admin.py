@@ -8,6 +8,7 @@ import unittest
 
 import httpx
 from cluster import IZAR, Cluster, until
+from waiting import HANG_LIMIT_S
 
 
 @unittest.skipUnless(os.geteuid() == 0, "only root can act as other users")
@@ -78,7 +79,7 @@ class Oidc(Cluster):
     def sign_in(self, name, client="izar"):
         """Goes through the provider's pages as a browser would, and returns its tokens."""
         back = {"redirect_uri": "https://console.example/done"}
-        with httpx.Client(base_url=self.issuer, timeout=30) as browser:
+        with httpx.Client(base_url=self.issuer, timeout=HANG_LIMIT_S) as browser:
             page = browser.get("/auth", params={"client_id": client, "response_type": "code", "scope": "openid", **back})
             for form in ({"prompt": "login", "login": name, "password": "any"}, {"prompt": "consent"}):
                 page = browser.get(browser.post(page.headers["location"], data=form).headers["location"])

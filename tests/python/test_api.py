@@ -141,30 +141,32 @@ class Api(Cluster):
         client.chat.complete(**HELLO)
 
         pair = self.pair("--requests-per-second 1")
-        until(lambda: self.send(self.signed(pair)).json()["code"] == 42901)
+        until(lambda: any(self.send(self.signed(pair)).json()["code"] == 42901 for _ in range(20)))
         self.client(pair, max_retries=1).chat.complete(**HELLO)
 
         pair = self.pair("--concurrent-requests 1")
         for at in range(9):
             self.client(pair, at % 3).chat.complete(**HELLO, store=False)
-        with self.running(self.client(pair)):
+        with self.hold(10), self.running(self.client(pair)):
             self.refused(42901, self.client(pair, 1).chat.complete, **HELLO)
 
     def test_a_second_reader_stops_when_the_first_returns_the_quota(self):
         client = self.client(self.pair())
-        with self.running(client, idempotency_key="a") as first, self.running(client, idempotency_key="a") as second:
+        with self.hold(10) as release, self.running(client, idempotency_key="a") as first, self.running(client, idempotency_key="a") as second:
             first.close()
+            release()
             self.refused(50301, list, second)
 
     def test_a_context_is_busy_during_its_first_turn(self):
         client = self.client(self.pair())
-        with self.running(client) as stream:
+        with self.hold(10), self.running(client) as stream:
             self.refused(40901, client.chat.complete, **HELLO, context_id=next(stream)["data"]["context_id"])
 
     def test_repeating_an_answer_counts_against_the_rate(self):
         key = self.change("keys create --requests-per-second 1")["key"]
         headers = {"Authorization": f"Bearer {key}", "Idempotency-Key": "a"}
-        until(lambda: self.send({"method": "POST", "url": "/v1/completions", "headers": headers, "json": HELLO}).status_code == 429)
+        request = {"method": "POST", "url": "/v1/completions", "headers": headers, "json": HELLO}
+        until(lambda: any(self.send(request).status_code == 429 for _ in range(20)))
 
     def running(self, client, **fields):
         """Starts an answer that takes ten seconds, unless it is closed."""
@@ -201,7 +203,7 @@ class Api(Cluster):
         pair = self.pair()
         one, other = self.client(pair), self.client(pair, 1)
         context = one.chat.complete(**HELLO)["data"]["context_id"]
-        with self.running(one, context_id=context):
+        with self.hold(10), self.running(one, context_id=context):
             self.refused(40901, other.chat.complete, **HELLO, context_id=context)
         until(lambda: other.chat.complete(**HELLO, context_id=context))
         self.assertEqual(len(one.contexts.get(context)["data"]["messages"]), 4)

@@ -91,8 +91,9 @@ class Records(Audited):
         self.izar("audit hold case-7 --reason subpoena")
         self.assertIn("legal hold case-7", self.fails(f"tenants erase {self.project}"))
         self.izar("audit release case-7")
-        running = self.chat(stream=True, max_tokens=600)
-        self.change(f"tenants erase {self.project}")
+        with self.hold(10):
+            running = self.chat(stream=True)
+            self.change(f"tenants erase {self.project}")
         list(running)
         self.assertEqual(len(self.search(f"--request {running.response.headers['x-request-id']} --event text")), 1, "only its request")
         self.assertIn("have been erased", self.fails(f"audit texts {answer.id}", 2))

@@ -6,6 +6,7 @@ from collections import Counter
 
 import openai
 from cluster import Cluster, until
+from waiting import LONG_WORK_LIMIT_S
 
 CHAT = "/v1/chat/completions"
 
@@ -14,7 +15,7 @@ def chat(text="hello", tokens=4, **fields):
     return {"model": "echo", "messages": [{"role": "user", "content": text}], "max_tokens": tokens, **fields}
 
 
-# It takes minutes.
+# It takes minutes, but could end within the limit of a wait. So a test that waits for it to be stopped also holds it.
 ENDLESS = chat(tokens=30_000)
 
 
@@ -30,7 +31,8 @@ def submit(client, bodies, url=CHAT, **fields):
 
 
 def ended(client, batch):
-    until(lambda: client.batches.retrieve(batch.id).status in ("completed", "failed", "expired", "cancelled"), 300)
+    final_statuses = ("completed", "failed", "expired", "cancelled")
+    until(lambda: client.batches.retrieve(batch.id).status in final_statuses, LONG_WORK_LIMIT_S)
     return client.batches.retrieve(batch.id)
 
 
@@ -153,6 +155,7 @@ class Batches(Cluster):
         self.assertIn(client.batches.cancel(batch.id).status, ("cancelling", "cancelled"))
 
     def test_a_key_that_loses_access_stops_its_batch_and_the_answers_stay(self):
+        self.enterContext(self.hold(10))
         client = self.openai()
         for commands, code in [
             (["revoke {}", "delete {}"], "invalid_api_key"),
@@ -170,6 +173,7 @@ class Batches(Cluster):
             until(lambda: not self.open_turns())
 
     def test_cancelling_or_deleting_stops_the_workers(self):
+        self.enterContext(self.hold(10))
         client = self.openai()
         cancelled, orphan, erased = batches = [submit(client, [chat(), ENDLESS]) for _ in range(3)]
         for batch in batches:
@@ -183,6 +187,7 @@ class Batches(Cluster):
         until(lambda: not self.open_turns())
 
     def test_a_batch_expires_with_the_answers_that_it_has(self):
+        self.enterContext(self.hold(10))
         self.configure("batch_window_ms = 10000")
         client = self.openai()
         batch = submit(client, [ENDLESS, chat()])
@@ -199,6 +204,7 @@ class Batches(Cluster):
         self.assertIn('"病历-0"', client.files.content(batch.output_file_id).text)
 
     def test_no_tenant_takes_all_places_and_no_batch_all_those_of_its_key(self):
+        self.enterContext(self.hold(10))
         self.configure("batch_lines = 8")
         greedy, narrow = self.tenant("greedy"), self.openai(self.izar("keys create --concurrent-requests 2"))
         running = [(greedy, submit(greedy, [ENDLESS] * 20)) for _ in range(6)]

@@ -63,6 +63,7 @@ class Controllers(Cluster):
         for project, tenant in (("care", "ward"), ("office", "default")):
             self.change(f"projects set {project} --tenant {tenant}")
         ward, office = (self.openai(self.change(f"keys create --project {name}"), 0, 10) for name in ("care", "office"))
+        self.enterContext(self.hold(10))
         cases = []
         for client in (ward, office):
             kept, erased = (submit(client, [chat("pemphigus"), {}], metadata={"of": "halvorsen"}) for _ in range(2))
@@ -115,6 +116,7 @@ class Sites(sites.Sites):
         self.a, self.b = (self.openai(at=at, max_retries=10) for at in (A, B))
 
     def test_the_other_site_shows_cancels_and_erases_a_batch(self):
+        self.enterContext(self.hold(10))
         batch = submit(self.a, [chat(), ENDLESS])
         self.settle()
         has_answered(self.b, batch, 1)
@@ -128,11 +130,14 @@ class Sites(sites.Sites):
         self.assertEqual(self.izar("sites compare")["differing"], 0)
 
     def test_the_other_site_continues_the_batch_of_a_lost_one(self):
-        batch = submit(self.openai(self.change("keys create --max-concurrent 4")), [chat(tokens=100)] * 60)
+        release = self.enterContext(self.hold(10))
+        client = self.openai(self.change("keys create --max-concurrent 4"))
+        batch = submit(client, [chat()] * 4 + [chat(tokens=20)] * 56)
         self.settle()
         has_answered(self.b, batch, 2)
         with self.fault(off="a"):
             self.assertEqual(self.b.batches.retrieve(batch.id).status, "in_progress")
+            release()
             until(lambda: self.izar("sites declare-lost a", B))
             answered = results(self.b, batch)
         self.assertEqual(codes(answered), [200] * 60)

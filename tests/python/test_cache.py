@@ -69,12 +69,13 @@ class Memory(Cached):
 
     def test_a_running_answer_is_computed_once_and_outlives_its_first_client(self):
         expected, ask = self.plain(max_tokens=500), {"temperature": 0, "max_tokens": 500, "stream": True}
-        first = self.chat(**ask)
-        others = [self.chat(**ask) for _ in range(3)]
-        self.assertEqual([stream.response.headers["x-izar-cache"] for stream in [first, *others]], ["miss", "hit", "hit", "hit"])
-        running = [request for request in self.izar("requests list")["requests"] if request["worker"]]
-        self.assertEqual([request["turn"] for request in running], [first.response.headers["x-request-id"]])
-        first.close()
+        with self.hold(10):
+            first = self.chat(**ask)
+            others = [self.chat(**ask) for _ in range(3)]
+            self.assertEqual([stream.response.headers["x-izar-cache"] for stream in [first, *others]], ["miss", "hit", "hit", "hit"])
+            running = [request for request in self.izar("requests list")["requests"] if request["worker"]]
+            self.assertEqual([request["turn"] for request in running], [first.response.headers["x-request-id"]])
+            first.close()
         self.assertEqual([text(stream) for stream in others], [expected] * 3)
         record = self.record(first.response.headers["x-request-id"])
         self.assertEqual((record["outcome"], record["completion_tokens"]), ("cancelled", 500))

@@ -9,6 +9,7 @@ from changing import Changing
 from clocks import DAY, YEAR
 from cluster import Cluster, until
 from testbed import Failure
+from waiting import LONG_WORK_LIMIT_S
 
 C1, C2, C3, AGENT = "a-c1", "a-c2", "a-c3", "a-agent"
 UNCONFIRMED, WRONG = "IzarDateUnconfirmed", "IzarControllerClockWrong"
@@ -257,7 +258,7 @@ class RealModel(clocks.Shiftable, Cluster):
 
     @classmethod
     def start(cls):
-        super().start(seconds=900)
+        super().start(seconds=LONG_WORK_LIMIT_S)
 
     def test_a_conversation_continues_after_the_leaders_clock_was_a_year_ahead(self):
         leader = self.leader()
@@ -267,9 +268,9 @@ class RealModel(clocks.Shiftable, Cluster):
         self.assertIn("Paris", first.output_text)
 
         clocks.shift(YEAR, self.config(leader))
-        until(lambda: WRONG in str(self.izar("alerts list", leader)["alerts"]), 180)
+        until(lambda: WRONG in str(self.izar("alerts list", leader)["alerts"]))
         date_ms = self.izar("clock")["date_ms"]
-        until(lambda: self.izar("clock")["date_ms"] > date_ms, 180)
+        until(lambda: self.izar("clock")["date_ms"] > date_ms)
         self.assertEqual(client.responses.retrieve(first.id).output_text, first.output_text)
         clocks.shift(0, self.config(leader))
 

@@ -229,6 +229,7 @@ class OneSite(Users, Cluster):
         self.izar("contexts erasures")  # It waits for the disk.
         others = sealed_texts(self.folder)
         stored = self.respond("leaver")
+        self.enterContext(self.hold(100))
         running, cancelled = (self.respond("leaver", background=True, max_output_tokens=30_000) for _ in range(2))
         self.api.responses.cancel(cancelled.id)
         tags = until(lambda: sealed_texts(self.folder) - others)

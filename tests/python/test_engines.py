@@ -88,7 +88,7 @@ class Engines(Cluster):
 
     def busy(self, replicas):
         """Waits until all replicas are ready, and returns the name of an agent that has jobs."""
-        until(lambda: self.deployment()["ready"] == replicas or time.sleep(0.3), 120)
+        until(lambda: self.deployment()["ready"] == replicas or time.sleep(0.3))
         return random.choice(until(lambda: [one["agent"] for one in self.izar("agents list")["agents"] if one["jobs"]]))
 
 
@@ -155,13 +155,14 @@ class Requests(Mocked):
     def test_an_answer_under_a_grammar_starts_over_unseen_or_fails(self):
         self.deploy("novel")
         fields = {"guided_regex": "[ w0-9]+", "max_tokens": 600}
+        engine = self.agent.pid()
         with ThreadPoolExecutor() as pool:
             trials = len(self.agent.logged("request"))
             whole = pool.submit(self.complete, **fields)
             until(lambda: len(self.agent.logged("request")) > trials)
             stream = self.complete(stream=True, **fields)
             next(stream)
-            os.kill(self.agent.pid(), signal.SIGKILL)
+            os.kill(engine, signal.SIGKILL)
             with self.assertRaisesRegex(openai.APIError, "cannot continue structured output"):
                 list(stream)
             self.assertEqual(ids(whole.result().choices[0].text), expected([7, 8], 600))

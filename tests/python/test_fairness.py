@@ -18,7 +18,7 @@ class OnePlace(Cluster):
         }
         headers = {"Authorization": f"Bearer {key['key']}"}
         url = f"{self.endpoints[0]}/v1/chat/completions"
-        return self.http.stream("POST", url, headers=headers, json=body | fields, timeout=120)
+        return self.http.stream("POST", url, headers=headers, json=body | fields)
 
     def wait_for(self, count):
         until(lambda: len(self.izar("requests list")["requests"]) == count)
@@ -38,6 +38,7 @@ class OnePlace(Cluster):
             finished.clear()
             with ThreadPoolExecutor(32) as pool, ExitStack() as blocker:
                 # Long answers take the place in the batch, and the one behind it, until all requests have arrived.
+                blocker.enter_context(self.hold(10))
                 for _ in range(2):
                     blocker.enter_context(self.chat(key, "script", 4000, stream=True))
                 asked = [pool.submit(ask, key, "script") for _ in range(30)]

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from cluster import HELLO, Cluster, until
 from izar_client import APIError
 from network import Network
+from waiting import HANG_LIMIT_S
 
 
 class Faults(Cluster):
@@ -36,10 +37,12 @@ class Faults(Cluster):
         pair, fields, text = self.pair(), {**HELLO, "max_tokens": 200, "seed": 1}, ""
         client, request = self.client(pair, max_retries=9), self.signed(pair)
         self.send(request)
-        for number, chunk in enumerate(client.chat.stream_complete(**fields)):
-            text += chunk["data"]["text"]
-            if number == 5:
-                self.kill(0)
+        with self.hold(10) as release:
+            for number, chunk in enumerate(client.chat.stream_complete(**fields)):
+                text += chunk["data"]["text"]
+                if number == 5:
+                    self.kill(0)
+                    release()
         self.assertEqual(text, client.chat.complete(**fields)["data"]["text"])
         stored = client.contexts.get(chunk["data"]["context_id"])["data"]["messages"]
         self.assertEqual([message["content"] for message in stored], ["hello", text])
@@ -85,7 +88,7 @@ class Faults(Cluster):
             pid = self.controllers()[at]["pid"]
             with ThreadPoolExecutor(len(clients)) as pool:
                 answered = pool.map(talk, clients, firsts)
-                self.assertTrue(under_way.wait(30))
+                self.assertTrue(under_way.wait(HANG_LIMIT_S))
                 if kind == "cut":
                     self.network.isolated = at
                 else:

@@ -106,14 +106,15 @@ class Filter(Projects):
         self.set_list(f"[names] mask\n{terms}\n")
         expected = "".join(" " + (word if at % 10 == 9 else "*" * len(word)) for at, word in enumerate(said))
 
-        with self.chat(max_tokens=300, stream=True) as stream:
-            first = [next(stream) for _ in range(4)]
-        resumed = self.chat(at=1, max_tokens=300, stream=True, extra_headers={"Last-Event-ID": first[-1].event_id})
-        first.append(next(resumed))
-        for process in json.loads(self.file.read_text())["processes"]:
-            if process["role"] == "worker":
-                os.kill(process["pid"], signal.SIGKILL)
-        self.set_list(f"[secret] block\n{said[-1]}\n")
+        with self.hold(105):
+            with self.chat(max_tokens=300, stream=True) as stream:
+                first = [next(stream) for _ in range(4)]
+            resumed = self.chat(at=1, max_tokens=300, stream=True, extra_headers={"Last-Event-ID": first[-1].event_id})
+            first.append(next(resumed))
+            for process in json.loads(self.file.read_text())["processes"]:
+                if process["role"] == "worker":
+                    os.kill(process["pid"], signal.SIGKILL)
+            self.set_list(f"[secret] block\n{said[-1]}\n")
         self.assertEqual(text([*first, *resumed]), expected)
         self.assertEqual(self.chat(max_tokens=300).choices[0].finish_reason, "content_filter")
 

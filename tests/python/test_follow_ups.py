@@ -2,6 +2,7 @@
 
 from cluster import Cluster, until
 from follow_ups import CHINESE, ENGLISH, LEAFLETS
+from waiting import LONG_WORK_LIMIT_S
 
 MULTILINGUAL = "sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2"
 
@@ -52,7 +53,7 @@ class Words(Asking):
 class RealModels(Asking):
     def test_follow_ups_and_changes_of_subject_find_their_passages(self):
         for name, hub in (("mini", "sentence-transformers/all-MiniLM-L6-v2"), ("multilingual", MULTILINGUAL)):
-            until(lambda name=name, hub=hub: self.izar(f"models pull {hub} --name {name}"), 900)
+            until(lambda name=name, hub=hub: self.izar(f"models pull {hub} --name {name}"), LONG_WORK_LIMIT_S)
             self.serve(name, name)
         for model in ("mini", "multilingual"):
             # How often the passage comes first, and is among the five: without the earlier questions, and with them.

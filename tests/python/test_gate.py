@@ -57,6 +57,8 @@ def strings(value):
 
 
 class Gate(routes.Hosting):
+    OWN_SESSION = True
+
     @classmethod
     def setUpClass(cls):
         super().setUpClass()

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import openai
 from cluster import IZAR, ROOT, Cluster, until
+from waiting import HANG_LIMIT_S, LONG_WORK_LIMIT_S
 
 EXAMPLE = b'{"text":"a b"}\n'
 # A reader needs minutes for this.
@@ -18,6 +19,7 @@ TENANTS = (f"t{number}" for number in itertools.count())
 
 class Tenants(Cluster):
     OPTIONS = "--echo-next-ms 100"
+    OWN_SESSION = True
 
     def tenant(self, options=""):
         """A client of a new tenant, with its `project` and `key_id`."""
@@ -37,7 +39,7 @@ class Tenants(Cluster):
         ids = [client.files.create(file=file, purpose="assistants").id for file in files]
         return client.vector_stores.create(file_ids=ids, extra_body=fields).id
 
-    def indexed(self, client, store, seconds=60):
+    def indexed(self, client, store, seconds=HANG_LIMIT_S):
         until(lambda: client.vector_stores.retrieve(store).status == "completed", seconds)
         return client.vector_stores.files.list(store).data[0]
 
@@ -47,7 +49,7 @@ class Tenants(Cluster):
         return client.fine_tuning.jobs.create(model="tiny", training_file=file, hyperparameters=settings).id
 
     def reaches(self, client, job, status):
-        until(lambda: client.fine_tuning.jobs.retrieve(job).status == status, 120)
+        until(lambda: client.fine_tuning.jobs.retrieve(job).status == status)
         return client.fine_tuning.jobs.retrieve(job)
 
     @classmethod
@@ -100,6 +102,7 @@ class Shares(Tenants):
         self.assertEqual(heavy.vector_stores.retrieve(slow).status, "in_progress")
 
     def test_background_work_ends_however_its_key_loses_access(self):
+        self.enterContext(self.hold(10))
         for change, reason in [
             ("keys revoke {key}", "revoked"),
             ("keys set {key} --expires 2020-01-01T00:00:00Z", "expired"),
@@ -156,7 +159,7 @@ class Shares(Tenants):
         client = self.tenant()
         sections = ("many.md", b"# a\nx\n# b\nx\n" * 50_000 + b"# c\nx\n")
         # This takes about ten seconds of a processor, and readers get a tenth of one that is busy.
-        failed = self.indexed(client, self.store(client, sections, model="echo"), seconds=600)
+        failed = self.indexed(client, self.store(client, sections, model="echo"), seconds=LONG_WORK_LIMIT_S)
         self.assertIn("100000 passages", failed.last_error.message)
 
     def test_a_prefix_must_leave_room_for_a_passage(self):

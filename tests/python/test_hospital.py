@@ -11,6 +11,7 @@ import wave
 import openai
 
 from cluster import IZAR, ROOT, Cluster, until
+from waiting import LONG_WORK_LIMIT_S
 
 EXAMPLES = ROOT / "docs/examples"
 CHAT, SPEECH = "smollm2-135m", "whisper-base"
@@ -24,8 +25,8 @@ class Hospital(Cluster):
 
     @classmethod
     def start(cls):
-        super().start(seconds=900)
-        until(lambda: cls.is_ready(SPEECH), 900)
+        super().start(seconds=LONG_WORK_LIMIT_S)
+        until(lambda: cls.is_ready(SPEECH), LONG_WORK_LIMIT_S)
 
     @classmethod
     def is_ready(cls, model):
@@ -84,11 +85,11 @@ class Hospital(Cluster):
             (process,) = [one for one in json.loads(self.file.read_text())["processes"] if one["role"] == role]
             os.kill(process["pid"], signal.SIGKILL)
 
-        until(lambda: events("Saved a checkpoint"), 300)
+        until(lambda: events("Saved a checkpoint"), LONG_WORK_LIMIT_S)
         kill("agent")
-        until(lambda: events("Resumed from the checkpoint"), 300)
+        until(lambda: events("Resumed from the checkpoint"), LONG_WORK_LIMIT_S)
         kill("controller")
-        until(lambda: jobs.retrieve(job.id).finished_at, 600)
+        until(lambda: jobs.retrieve(job.id).finished_at, LONG_WORK_LIMIT_S)
 
         job, losses = jobs.retrieve(job.id), [event.data["train_loss"] for event in events("training loss")]
         self.assertEqual((job.status, len(losses)), ("succeeded", 72), job.error)
@@ -147,7 +148,7 @@ class Hospital(Cluster):
 
     def test_models_sort_only_the_passages_that_they_can_read(self):
         client, reranker = self.openai(max_retries=5), "ms-marco-reranker"
-        until(lambda: self.is_ready(reranker), 900)
+        until(lambda: self.is_ready(reranker), LONG_WORK_LIMIT_S)
         store = client.vector_stores.create()
         self.addCleanup(client.vector_stores.delete, store.id)
         texts = ["Visitors may come after lunch.", "Lunch is served at noon.", "Parking is free."]

@@ -14,6 +14,7 @@ import httpx
 from cluster import IZAR, Cluster, until
 from services import Sink
 from sites import CHAT
+from waiting import HANG_LIMIT_S
 
 ADMIN = "--roles system,security,audit --operations any"
 PUBLIC = {"/health", "/healthz", "/readyz", "/metrics", "/openapi.json"}
@@ -71,7 +72,7 @@ class Withdrawn(Keys):
     def begin(self, request, at=0, with_body=True):
         """Sends a request without waiting for its answer. Without its body, waits until its key has been accepted."""
         url = httpx.URL(self.endpoints[at])
-        connection = http.client.HTTPSConnection(url.host, url.port, context=self.tls, timeout=60)
+        connection = http.client.HTTPSConnection(url.host, url.port, context=self.tls, timeout=HANG_LIMIT_S)
         self.addCleanup(connection.close)
         headers = {**request["headers"], "Content-Length": str(len(request["content"]))}
         if with_body:

@@ -37,6 +37,7 @@ from cluster import IZAR, ROOT, Cluster, until
 from limits_page import Row
 from test_batches import CHAT, chat, ended, lines, submit, wait_for_level
 from test_guards import SLOW_PAGE
+from waiting import LONG_WORK_LIMIT_S
 
 PAGE = limits_page.rows("limits.md")
 ROWS = {row.name: row for row in PAGE}
@@ -360,7 +361,7 @@ class Calls(Cluster):
         added = self.post(path, {"file_id": file, "chunking_strategy": {"type": "static", "static": sizes}})
         if added.is_error:
             return added
-        until(lambda: self.api.get(f"{path}/{file}").json()["status"] != "in_progress", 300)
+        until(lambda: self.api.get(f"{path}/{file}").json()["status"] != "in_progress", LONG_WORK_LIMIT_S)
         return str(self.api.get(f"{path}/{file}").json()["last_error"])
 
     def tune(self, examples=1, suffix=None, **hyperparameters):
@@ -762,7 +763,7 @@ class Capacity(Calls):
         return f"/v1/fine_tuning/jobs/{job.json()['id']}"
 
     def error_of(self, path: str, field: str = "error") -> Any:
-        return until(lambda: self.api.get(path).json()[field], 300)["message"]
+        return until(lambda: self.api.get(path).json()[field], LONG_WORK_LIMIT_S)["message"]
 
     def read_slowly(self) -> str:
         """Returns the path of a document that keeps its reader busy."""

@@ -34,7 +34,7 @@ class LostReservations(Cluster):
         pid = self.controllers()[2]["pid"]
         os.kill(pid, signal.SIGSTOP)
         try:
-            until(lambda: self.reserved()[1] < 3000, 180)
+            until(lambda: self.reserved()[1] < 3000)
         finally:
             os.kill(pid, signal.SIGCONT)
         self.assertGreaterEqual(until(self.reserved)[0], 20)

@@ -77,7 +77,7 @@ class Replacing(Cluster):
         return [controller["report"] or {} for controller in self.izar("master-key")["controllers"]]
 
     def reach(self, stage: str) -> None:
-        until(lambda: self.izar("master-key")["stage"] == stage, 180)
+        until(lambda: self.izar("master-key")["stage"] == stage)
 
     def configure(self, at: int, keys: dict) -> None:
         lines = "".join(f'{name} = "{path}"\n' for name, path in keys.items())

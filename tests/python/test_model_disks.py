@@ -8,6 +8,7 @@ from cluster import IZAR, until
 from engines import mock, write_model
 from test_engines import Engines
 from test_pull import GOLDEN
+from waiting import HANG_LIMIT_S
 
 MIB = 1 << 20
 
@@ -39,7 +40,7 @@ class Disks(Engines):
 
     def admin(self):
         transport = httpx.HTTPTransport(uds=str(self.config(0).with_name("admin.sock")))
-        return self.enterContext(httpx.Client(transport=transport, base_url="http://izar", timeout=60))
+        return self.enterContext(httpx.Client(transport=transport, base_url="http://izar", timeout=HANG_LIMIT_S))
 
     def spare(self, node):
         disks = self.admin().get("/v1/hardware").json()["disks"]

@@ -13,6 +13,7 @@ from changing import Changing
 from cluster import ROOT, Cluster, until
 from faker import Faker
 from testbed import Failure
+from waiting import HANG_LIMIT_S
 
 KINDS = "id-number bank-card mobile-number email-address"
 WIDE = {code: code + 0xFEE0 for code in range(0x21, 0x7F)} | {0x20: 0x3000}
@@ -44,6 +45,7 @@ def spellings(count):
 
 class Numbers(Cluster):
     OPTIONS = ""
+    OWN_SESSION = True
 
     @classmethod
     def setUpClass(cls):
@@ -68,7 +70,7 @@ class Numbers(Cluster):
 
     def passed(self, texts, between="，"):
         with httpx.Client(
-            transport=httpx.HTTPTransport(uds=str(self.config(0).with_name("admin.sock"))), timeout=120
+            transport=httpx.HTTPTransport(uds=str(self.config(0).with_name("admin.sock"))), timeout=HANG_LIMIT_S
         ) as admin:
             answer = admin.post(
                 "http://localhost/v1/filter-test", json={"list": f"[p] mask input {KINDS}", "text": between.join(texts)}

@@ -7,6 +7,7 @@ import numpy as np
 import openai
 from cluster import IZAR, ROOT, Cluster, until
 from trained import Checkpoint, as_deepseek, published
+from waiting import LONG_WORK_LIMIT_S
 
 TEXT = """The library opens at nine in the morning and closes at six in the evening. Visitors may borrow up to five \
 books at a time, and keep them for three weeks. If a book is returned late, the library charges a small fee for each \
@@ -118,7 +119,7 @@ class Trained(Deployments):
 
     @classmethod
     def start(cls):
-        super().start(seconds=600)
+        super().start(seconds=LONG_WORK_LIMIT_S)
 
     def test_smollm2_and_a_deepseek_made_of_it_keep_their_quality_at_the_defaults(self):
         deepseek = self.add(as_deepseek(Checkpoint.read(published())))

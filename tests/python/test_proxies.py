@@ -16,6 +16,7 @@ from pathlib import Path
 
 import httpx
 from cluster import HELLO, IZAR, ROOT, Cluster, until
+from waiting import HANG_LIMIT_S
 
 HAPROXY, NGINX, OUTER, CLIENT, STRANGER = "127.0.0.5", "127.0.0.6", "127.0.1.1", "127.0.0.7", "127.0.0.8"
 PER_ADDRESS = 12
@@ -67,7 +68,7 @@ class Proxies(Cluster):
         cls.nowhere = cls.izar("keys create --networks 203.0.113.255")
 
     def caller(self, source, http2=False):
-        client = httpx.Client(transport=httpx.HTTPTransport(local_address=source, http2=http2), timeout=30)
+        client = httpx.Client(transport=httpx.HTTPTransport(local_address=source, http2=http2), timeout=HANG_LIMIT_S)
         return self.enterContext(client)
 
     def upstream(self, url):
@@ -273,6 +274,7 @@ class Proxies(Cluster):
         self.assertEqual(self.get(self.connect(v2("2001:db8:2::1")), "/healthz"), "ok\n")
 
     def test_forwarded_requests_are_limited_for_the_client_until_they_end(self):
+        self.enterContext(self.hold(10))
         held = [self.connect(b"", NGINX) for _ in range(PER_ADDRESS)]
         headers = {**bearer(self.ready), "X-Forwarded-For": "192.0.2.20"}
         for connection in held:

@@ -14,6 +14,7 @@ from pathlib import Path
 import httpx
 from cluster import IZAR, ROOT, Cluster, until
 from hubs import COMMIT, MODEL, Hub
+from waiting import HANG_LIMIT_S
 
 GOLDEN = ROOT / "tests/golden"
 WEIGHTS = "model.safetensors"
@@ -274,9 +275,8 @@ class Pull(Cluster):
 
     def test_the_controller_writes_only_to_the_end_of_a_pulls_own_files(self):
         self.pull()
-        admin = self.enterContext(
-            httpx.Client(transport=httpx.HTTPTransport(uds=str(self.socket)), base_url="http://izar", timeout=60)
-        )
+        transport = httpx.HTTPTransport(uds=str(self.socket))
+        admin = self.enterContext(httpx.Client(transport=transport, base_url="http://izar", timeout=HANG_LIMIT_S))
         size = len(self.hub.files[WEIGHTS])
         stored = {"path": "stored", "bytes": size + 1, "sha256": self.stored_weights().name}
         for path in ("../outside", "SHA256SUMS"):

@@ -75,11 +75,12 @@ class Responses(Cluster):
 
     def test_a_background_stream_outlives_its_client_and_its_controller(self):
         leader = self.leader()
-        with self.create(leader, background=True, stream=True, max_output_tokens=800) as stream:
-            events = list(itertools.islice(stream, 10))
-        id = events[0].response.id
-        self.assertEqual(self.api(leader + 1).retrieve(id).status, "in_progress")
-        self.kill(leader)
+        with self.hold(20):
+            with self.create(leader, background=True, stream=True, max_output_tokens=800) as stream:
+                events = list(itertools.islice(stream, 10))
+            id = events[0].response.id
+            self.assertEqual(self.api(leader + 1).retrieve(id).status, "in_progress")
+            self.kill(leader)
         events += self.api(leader + 1).retrieve(id, stream=True, starting_after=9)
         self.assertEqual([event.sequence_number for event in events], list(range(len(events))))
         self.assertEqual(events[-1].response.usage.output_tokens, 800)
@@ -89,16 +90,18 @@ class Responses(Cluster):
     def test_a_background_request_outlives_all_controllers_and_counts_once(self):
         created = self.change("keys create --calls-per-day 1")
         fields = {"key": created["key"], "background": True, "max_output_tokens": 300, "extra_headers": {"Idempotency-Key": "job"}}
-        accepted = self.create(**fields)
-        self.assertIn(accepted.status, ("queued", "in_progress"))
-        self.assertEqual(self.create(1, **fields).id, accepted.id)
-        for at in range(3):
-            self.kill(at)
+        with self.hold(10):
+            accepted = self.create(**fields)
+            self.assertIn(accepted.status, ("queued", "in_progress"))
+            self.assertEqual(self.create(1, **fields).id, accepted.id)
+            for at in range(3):
+                self.kill(at)
         self.recover()
         self.assertEqual(self.reaches("incomplete", accepted.id), self.create(2, **fields))
         self.assertRaises(openai.RateLimitError, self.create, key=created["key"], background=True)
 
     def test_cancelling_stops_the_worker_and_a_revoked_key_fails_what_waits_or_runs(self):
+        self.enterContext(self.hold(10))
         created = self.change("keys create --concurrent-requests 1")
         running = self.create(key=created["key"], background=True, max_output_tokens=30_000)
         self.reaches("in_progress", running.id)

@@ -19,6 +19,7 @@ import test_guard_services as guards
 from cluster import ROOT, Cluster, until
 from sites import A, B, Sites
 from test_scaling import Loaded
+from waiting import LONG_WORK_LIMIT_S
 
 CITY = {"type": "object", "properties": {"city": {"type": "string"}}}
 TOOL = {"type": "function", "function": {"name": "weather", "parameters": CITY}}
@@ -57,7 +58,7 @@ class Asking:
         return {one["model"]: one for one in route["traffic"]}
 
     def wait_until_ready(self, name, at=0):
-        until(lambda: all(one["ready"] for one in self.traffic(name, at).values()), 600)
+        until(lambda: all(one["ready"] for one in self.traffic(name, at).values()), LONG_WORK_LIMIT_S)
 
     def anthropic(self):
         key = (self.key or self.ready)["key"]
@@ -98,7 +99,7 @@ class RealCanary(Canary):
 
     @classmethod
     def start(cls):
-        super().start(seconds=900)
+        super().start(seconds=LONG_WORK_LIMIT_S)
 
 
 class Routes(Asking, Cluster):
@@ -260,13 +261,13 @@ class Scaling(Loaded):
             until(lambda: len(answers) >= 6)
             self.assertIsNone(self.view()["scaling"]["last"])
             with self.streams(4, follower) as more:
-                self.reaches(2)
+                self.grows_to(2)
                 self.kill(leader)
                 self.recover()
                 seen = len(more)
                 until(lambda: len(more) >= seen + 8)
                 with self.streams(8, follower):
-                    self.reaches(3)
+                    self.grows_to(3)
                     sample = {"name": "izar_replicas_wanted", "labels": {"deployment": "echo"}, "value": 3}
                     self.assertIn(sample, self.izar("metrics")["metrics"])
             # Only now, because a stalled machine looks quiet.
@@ -326,7 +327,9 @@ class Hosted(Hosting):
         shared = f'url = "https://localhost:{cls.provider.port}"\nflavor = "deepseek"\nmodels = ["deepseek-flash"]\n'
         shared += f'secret_file = "{cls.folder}/far.secret"\n'
         ca = f'ca = "{cls.folder}/far.pem"\n'
-        own = {"far": ca + "images = true", "hasty": ca + "silence_ms = 300", "untrusted": f'ca = "{cls.ready["ca"]}"'}
+        # Only a closed stream may end a wait for a provider that stalls.
+        far = ca + "images = true\nsilence_ms = 1800000"
+        own = {"far": far, "hasty": ca + "silence_ms = 300", "untrusted": f'ca = "{cls.ready["ca"]}"'}
         settings = "".join(f"\n[providers.{name}]\n{shared}{more}\n" for name, more in own.items())
         cls.guard = cls.enterClassContext(guards.Service())
         (cls.folder / "guard.secret").write_text("own-secret")
@@ -587,7 +590,7 @@ class Hosted(Hosting):
         line["body"] = {"model": "far", "messages": said("hi")}
         file = client.files.create(file=("a.jsonl", json.dumps(line).encode()), purpose="batch")
         batch = client.batches.create(input_file_id=file.id, endpoint=line["url"], completion_window="24h")
-        until(lambda: client.batches.retrieve(batch.id).request_counts.failed, 120)
+        until(lambda: client.batches.retrieve(batch.id).request_counts.failed)
         [usage] = self.izar(f"usage --project {self.project}")["usage"]
         self.assertEqual((usage["calls"], len(self.provider.requests)), (6, 6))
 
@@ -634,7 +637,7 @@ class Llama(Hosting):
 
     @classmethod
     def start(cls):
-        super().start(seconds=900)
+        super().start(seconds=LONG_WORK_LIMIT_S)
 
     @classmethod
     def setUpClass(cls):
@@ -701,12 +704,12 @@ class Llama(Hosting):
         moved = sum(stream[0]["model"] != model for stream, model in zip(streams, before, strict=False))
         print(f"shares: {[before.count(one) for one in (far, twin, local)]}; {len(failed)} failed, {moved} moved")
         self.assertGreater(moved, 0)
-        until(is_firing, 120)
+        until(is_firing)
 
         self.servers["twin"] = self.run_server(self.ports["twin"])
         self.wait_until_ready("shared")
         self.assertEqual(shares(30), before[:30])
-        until(lambda: not is_firing(), 300)
+        until(lambda: not is_firing(), LONG_WORK_LIMIT_S)
 
     def test_every_client_gets_the_answer(self):
         for text in self.texts_of_all_clients("What is the capital of France?"):

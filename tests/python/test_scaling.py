@@ -4,7 +4,7 @@ import contextlib
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-from cluster import Cluster, slowdown, until
+from cluster import Cluster, until
 from sites import A, B, Sites
 
 
@@ -17,12 +17,17 @@ class Loaded(Cluster):
             lambda: (view := self.view(at))["scaling"]["replicas"] == view["ready"] == len(view["workers"]) == replicas
         )
 
+    def grows_to(self, replicas, at=0):
+        """Holds the answers meanwhile, so that every open stream counts as load, however slow its client is."""
+        with self.hold(1):
+            self.reaches(replicas, at)
+
     @contextlib.contextmanager
     def streams(self, count, at):
         """Keeps `count` streams open during a block, and yields the finished answers. Each must be whole."""
         client, stop, answers = self.openai(at=at), threading.Event(), []
         # Few and slow tokens: only a request that spends its time in a worker counts as load.
-        request = {"model": "echo", "prompt": "hello", "max_tokens": 6 * slowdown(), "temperature": 0}
+        request = {"model": "echo", "prompt": "hello", "max_tokens": 6, "temperature": 0}
 
         def ask():
             while not stop.is_set():
@@ -68,7 +73,7 @@ class ScalingAtTwoSites(Loaded, Sites):
         memory = f"--memory-mib {self.izar('agents list')['agents'][0]['memory_bytes'] // 3 >> 20}"
         self.change(f"models deploy echo {memory} --max-replicas 3 --scale-up-after 2s", A)
         with self.streams(6, B):
-            self.reaches(2, B)
+            self.grows_to(2, B)
             self.assertTrue(self.view(B)["scaling"]["lacks_room"])
             self.izar(f"models deploy echo --name other {memory} --wait", B)
             self.reaches(1, B)

@@ -101,7 +101,7 @@ class BadRequests(Sick):
         lines = ({"custom_id": str(at), "method": "POST", "url": url, "body": body} for at, body in enumerate(bodies))
         file = self.api.files.create(file=("a.jsonl", "\n".join(map(json.dumps, lines)).encode()), purpose="batch")
         batch = self.api.batches.create(input_file_id=file.id, endpoint=url, completion_window="24h")
-        until(lambda: self.api.batches.retrieve(batch.id).status == "completed", 120)
+        until(lambda: self.api.batches.retrieve(batch.id).status == "completed")
         counts = self.api.batches.retrieve(batch.id).request_counts
         self.assertEqual((counts.completed, counts.failed, self.count("crash")), (6, 6, 3))
         self.assertIn(0, [self.count("crash", name) for name in self.agents])
@@ -152,16 +152,16 @@ class BadWorkers(Sick):
     def test_a_crawling_worker_is_restarted_and_returns_when_it_is_fast(self):
         self.start_model(3)
         self.fault("g1", "slow")
-        until(lambda: self.ask_many(3, 20, 3) or self.count("start", "g1") > 1, 120)
+        until(lambda: self.ask_many(3, 20, 3) or self.count("start", "g1") > 1)
         self.fault("g1", "")
         before = self.count("request", "g1")
-        until(lambda: self.ask_many(3, 20, 3) or self.count("request", "g1") > before + 10, 120)
+        until(lambda: self.ask_many(3, 20, 3) or self.count("request", "g1") > before + 10)
 
     def test_a_worker_that_is_only_late_with_first_tokens_is_taken_out(self):
         self.start_model(2)
         name = next(name for name, agent in self.agents.items() if agent.pid())
         self.fault(name, "late")
-        until(lambda: self.ask_many(4, 1, 1) or "far later" in json.dumps(self.izar("agents list")), 120)
+        until(lambda: self.ask_many(4, 1, 1) or "far later" in json.dumps(self.izar("agents list")))
 
     def test_a_route_falls_back_from_an_engine_that_only_fails(self):
         self.start_model(1)

@@ -7,6 +7,7 @@ import openai
 from cluster import until
 from test_document_life import Life, upload
 from test_knowledge import add
+from waiting import HANG_LIMIT_S
 
 ROUNDS = range(1, 6)
 
@@ -21,7 +22,7 @@ class Simultaneous(Life):
         super().setUp()
         until(lambda: self.izar("level")["usable"] >= 4)
         transport = httpx.HTTPTransport(uds=str(self.config(0).with_name("admin.sock")))
-        self.socket = httpx.Client(transport=transport, base_url="http://localhost/v1/", timeout=60)
+        self.socket = httpx.Client(transport=transport, base_url="http://localhost/v1/", timeout=HANG_LIMIT_S)
         self.addCleanup(self.socket.close)
 
     def put(self, path, body):

@@ -21,9 +21,11 @@ class Disasters(Sites):
         # Site b never gets the record of this stream.
         self.set_faults(cut=True)
         until(lambda: not self.partner(B)["connected"])
+        release = self.enterContext(self.hold(10))
         stream = iter(client.chat.stream_complete(**long))
         chunks = [next(stream)]
         with self.fault(off="a"):
+            release()
             chunks += stream
             self.assertEqual("".join(chunk["data"]["text"] for chunk in chunks), expected)
             context = chunks[-1]["data"]["context_id"]

@@ -7,6 +7,7 @@ import struct
 
 from cluster import ROOT, Cluster, until
 from stores import WithStore
+from waiting import LONG_WORK_LIMIT_S
 
 PADDING = b"patient!" * (600 << 10)
 
@@ -26,6 +27,7 @@ def write_model(folder):
 
 class Spread(Cluster):
     OPTIONS = "--controllers 1 --agents 2"
+    OWN_SESSION = True
 
     def ready_replicas(self, name):
         return next(one["ready"] for one in self.izar("models list")["deployments"] if one["name"] == name)
@@ -39,7 +41,7 @@ class Spread(Cluster):
 
         self.izar("models deploy large --name large --replicas 2 --cache-mib 8")
         # Transfers have a low priority, and get a tenth of the usual share of a busy processor.
-        until(lambda: self.ready_replicas("large") == 2, 600)
+        until(lambda: self.ready_replicas("large") == 2, LONG_WORK_LIMIT_S)
         for agent in ("a1", "a2"):
             stored = (self.folder / f"cluster/{agent}/data/blobs/{hashes.stem}").read_bytes()
             self.assertEqual(hashlib.sha256(stored).hexdigest(), hashes.stem)
@@ -49,6 +51,7 @@ class Spread(Cluster):
 
 class FromStore(WithStore, Cluster):
     OPTIONS = "--controllers 1 --agents 1"
+    OWN_SESSION = True
 
     def test_a_controller_sends_pieces_of_a_file_that_only_the_store_has(self):
         model = write_model(self.folder)

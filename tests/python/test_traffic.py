@@ -12,6 +12,7 @@ import httpx
 from changing import Changing
 from cluster import HELLO, IZAR, Cluster, until
 from sites import A, B, Sites
+from waiting import HANG_LIMIT_S
 
 
 class Traffic(Cluster):
@@ -176,7 +177,7 @@ class Flood(unittest.TestCase):
         trust = ssl.create_default_context(cafile=bed.folder / "pki/ca.pem")
         url = f"https://{bed.address(nodes[2], 'api')}/v1/completions"
         bed.wait_for_models(nodes[2], key, "echo")
-        client = httpx.Client(verify=trust, headers={"Authorization": f"Bearer {key}"}, timeout=60)
+        client = httpx.Client(verify=trust, headers={"Authorization": f"Bearer {key}"}, timeout=HANG_LIMIT_S)
         with client, ThreadPoolExecutor(8) as pool:
             statuses = pool.map(lambda _: client.post(url, json=HELLO).status_code, range(10_000))
             self.assertEqual(Counter(statuses), {429: 10_000})

@@ -6,10 +6,12 @@ import subprocess
 import httpx
 import openai
 from cluster import IZAR, ROOT, Cluster, until
+from waiting import HANG_LIMIT_S
 
 
 class UserFiles(Cluster):
     OPTIONS = ""
+    OWN_SESSION = True
 
     def run_izar(self, *words):
         socket = self.config(0).with_name("admin.sock")
@@ -66,7 +68,7 @@ class UserFiles(Cluster):
             self.assertEqual(self.izar("filters show default")["text"], strict)
 
         transport = httpx.HTTPTransport(uds=str(self.config(0).with_name("admin.sock")))
-        with httpx.Client(transport=transport, timeout=60) as admin:
+        with httpx.Client(transport=transport, timeout=HANG_LIMIT_S) as admin:
             answer = admin.put("http://localhost/v1/filters/default", json={"text": typed}).json()
         self.assertIn("line 1: a heading", answer["warnings"][0])
         with self.assertRaisesRegex(openai.BadRequestError, "机密"):

@@ -6,21 +6,25 @@ import shlex
 import signal
 import ssl
 import subprocess
+import sys
 import tempfile
-import time
 import unittest
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from http.client import HTTPException, HTTPResponse, HTTPSConnection
 from pathlib import Path
 from typing import Any, TypeVar
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "python"))
+
+import echo_holds  # type: ignore[import-not-found]
+from waiting import HANG_LIMIT_S, poll  # type: ignore[import-not-found]
+
 T = TypeVar("T")
 
 ROOT = Path(__file__).resolve().parents[2]
 IZAR = os.environ.get("IZAR", str(ROOT / "target/debug/izar"))
-# The limit of every wait. It only matters if a test fails or the machine is very busy.
-TIMEOUT_S = 120
 CHAT = "POST /v1/chat/completions"
 
 
@@ -59,7 +63,7 @@ class Client:
     def open(self, route: str, body: Any, headers: dict[str, str] | None = None) -> HTTPResponse:
         trust = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         trust.load_verify_locations(self.ca)
-        connection = HTTPSConnection(self.address, context=trust, timeout=TIMEOUT_S)
+        connection = HTTPSConnection(self.address, context=trust, timeout=HANG_LIMIT_S)
         usual = {"Authorization": f"Bearer {self.key}", "Content-Type": "application/json", "Connection": "close"}
         method, path = route.split()
         connection.request(method, path, None if body is None else json.dumps(body), usual | (headers or {}))
@@ -99,7 +103,7 @@ class Dev(unittest.TestCase):
     def stop(cls) -> None:
         cls.process.send_signal(signal.SIGINT)
         try:
-            cls.process.wait(TIMEOUT_S)
+            cls.process.wait(HANG_LIMIT_S)
         finally:
             cls.process.kill()
 
@@ -107,6 +111,7 @@ class Dev(unittest.TestCase):
     def spawn(cls, words: str, **streams: Any) -> subprocess.Popen[bytes]:
         # The user's own `izar dev` may be running, and their IZAR_* variables may name a real cluster.
         environment = {"PATH": os.environ["PATH"], "HOME": str(cls.folder), "XDG_RUNTIME_DIR": str(cls.folder)}
+        environment |= echo_holds.environment(cls.folder)
         line = [IZAR, *shlex.split(words)]
         return subprocess.Popen(line, cwd=cls.folder, env=environment, stdin=subprocess.DEVNULL, **streams)
 
@@ -115,12 +120,17 @@ class Dev(unittest.TestCase):
         line = f"--json --socket cluster/{node or self.NODE}/admin.sock {words}"
         with self.spawn(line, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as command:
             try:
-                output, errors = command.communicate(timeout=TIMEOUT_S)
+                output, errors = command.communicate(timeout=HANG_LIMIT_S)
             finally:
                 command.kill()
         if command.returncode != 0:
             raise Refused(f"izar {words}: {(output + errors).decode()}")
         return json.loads(output)
+
+    def hold(self, tokens: int) -> AbstractContextManager[object]:
+        """During a block, the echo model's answers stop after this many tokens."""
+        held: AbstractContextManager[object] = echo_holds.hold(self.folder, tokens)
+        return held
 
     def client(self, key: str = "", node: str = "") -> Client:
         address = self.processes("controller")[node or self.NODE]["endpoint"].removeprefix("https://")
@@ -150,14 +160,6 @@ def text(events: Iterable[Any]) -> str:
 
 
 def until(condition: Callable[[], T | None]) -> T:
-    """Waits until `condition` returns something true."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while True:
-        reason = "it did not happen"
-        try:
-            if result := condition():
-                return result
-        except (Refused, OSError, HTTPException) as error:
-            reason = str(error)
-        assert time.monotonic() < deadline, f"waited {TIMEOUT_S} s: {reason}"
-        time.sleep(0.1)
+    """Waits until `condition` returns something true. A failed request or command counts as false."""
+    result: T = poll(condition, tolerated=(Refused, OSError, HTTPException))
+    return result

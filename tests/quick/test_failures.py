@@ -4,40 +4,31 @@ import json
 import os
 import signal
 from contextlib import closing
-from http.client import HTTPException
 from itertools import islice
 
 from dev import Dev, Refused, chat, text, until
 
-# With the options below, this answer takes three seconds.
 LONG = chat(max_tokens=100)
 
 
 class KilledWorker(Dev):
-    OPTIONS = "--agents 2 --echo-next-ms 30"
+    OPTIONS = "--agents 2"
 
     def test_a_stream_continues_token_for_token_and_the_worker_is_replaced(self):
         expected = text(self.client().stream(LONG))
-        # On a very busy machine, the answer may end before its worker is killed.
-        until(lambda: "lost" in self.kill_during_an_answer(expected))
-
-    def kill_during_an_answer(self, expected):
-        """Returns the names of the events in the request's story."""
         pids = until(self.ready_workers)
-        stream = self.client().stream(LONG)
-        begun = list(islice(stream, 5))
-        busy = {request["worker"] for request in self.izar("requests list")["requests"]}
-        killed = {pid for worker, pid in pids.items() if worker in busy}
-        for pid in killed:
-            os.kill(pid, signal.SIGKILL)
-        try:
-            self.assertEqual(text(begun) + text(stream), expected)
-        except (OSError, HTTPException) as error:
-            self.fail(f"the stream broke: {error}")
+        with self.hold(10):
+            stream = self.client().stream(LONG)
+            begun = list(islice(stream, 5))
+            busy = {request["worker"] for request in self.izar("requests list")["requests"]}
+            killed = {pid for worker, pid in pids.items() if worker in busy}
+            for pid in killed:
+                os.kill(pid, signal.SIGKILL)
+        self.assertEqual(text(begun) + text(stream), expected)
 
         until(lambda: len(set(self.ready_workers().values()) - killed) == 2)
         (story,) = self.izar(f"explain {begun[0]['id']}")["stories"]
-        return [event["what"] for event in story["events"]]
+        self.assertIn("lost", [event["what"] for event in story["events"]])
 
     def ready_workers(self):
         echo = self.deployment("echo")
@@ -45,7 +36,7 @@ class KilledWorker(Dev):
 
 
 class LostLeader(Dev):
-    OPTIONS = "--controllers 3 --echo-next-ms 30"
+    OPTIONS = "--controllers 3"
 
     def test_the_others_resume_its_stream_keep_its_data_and_accept_changes(self):
         expected = text(self.client().stream(LONG))
@@ -53,7 +44,7 @@ class LostLeader(Dev):
         second, third = self.processes("controller").keys() - {leader}
         key = until(lambda: self.izar("keys create", leader))["key"]
 
-        with closing(self.client(key, leader).stream(LONG)) as stream:
+        with self.hold(10), closing(self.client(key, leader).stream(LONG)) as stream:
             begun = list(islice(stream, 5))
             # `izar dev` would start the leader again, so it is paused.
             self.process.send_signal(signal.SIGSTOP)

@@ -21,8 +21,8 @@ AGENTS = {"a1": 21, "a2": 22, "a3": 23}
 FAR = {"far-c1": 31, "far-a1": 32, "far-a2": 33}
 # Controllers that the second site gets later.
 SPARE = {"far-c2": 34, "far-c3": 35}
-# A server boots within a few seconds, or a little longer on a busy machine.
-BOOT_S = 90
+# Ends a wait that hangs.
+BOOT_S = 180
 # A command that takes longer hangs.
 COMMAND_S = 600
 ZIP_CACHE = pathlib.Path(__file__).with_name("zip_cache.py")

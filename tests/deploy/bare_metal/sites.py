@@ -69,7 +69,7 @@ def a_full_disk_while_the_partner_is_away_loses_nothing(proof):
         f"cat /dev/zero >>{state}/full; timeout 5 sh -c 'while izar keys create; do :; done' >/dev/null; "
         "journalctl --namespace=izar -u izar-controller -o verbose --all --no-pager -p err"
     )
-    until("it says why it stops", lambda: "No space left on device" in sh(write), 120)
+    until("it says why it stops", lambda: "No space left on device" in sh(write))
     sh(f"systemctl stop {UNITS} && rm -r {state}/full /root/state && cp -a {state} /root/state && umount {state}")
     sh(f"rm -r {state} && mv /root/state {state} && {start}")
 

@@ -28,7 +28,7 @@ class Scale(Browser):
         until(lambda: self.izar("top")["counts"]["agents"][0] == AGENTS + 1)
         for number in range(1, DEPLOYMENTS):
             self.izar(f"models deploy echo --name model-{number:03} --replicas {AGENTS // DEPLOYMENTS}")
-        until(lambda: self.izar("top")["counts"]["workers"][0] > 0.99 * AGENTS, 30)
+        until(lambda: self.izar("top")["counts"]["workers"][0] > 0.99 * AGENTS)
         print(f"\n{self.izar('top')['counts']}")
 
         page = self.open(self.ready["key"])

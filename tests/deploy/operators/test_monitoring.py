@@ -110,4 +110,4 @@ class Dashboard(Watched):
         with self.traffic("echo", stream=True):
             for query in (target["expr"] for panel in dashboard["panels"] for target in panel["targets"]):
                 with self.subTest(query):
-                    until(lambda: has_data(query), 30)
+                    until(lambda: has_data(query))

@@ -14,7 +14,7 @@ class Top(Watched):
         if keys:
             self.tmux("send-keys", *keys)
         try:
-            until(lambda: shows in self.tmux("capture-pane", "-p"), 20)
+            until(lambda: shows in self.tmux("capture-pane", "-p"))
         except AssertionError:
             self.fail(f"`{shows}` is not on the screen:\n{self.tmux('capture-pane', '-p')}")
 

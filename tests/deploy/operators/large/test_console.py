@@ -60,5 +60,5 @@ class Scale(Single):
             self.assertIsNone(fleet.poll(), "the simulated agents have ended")
             return self.admin("GET", "overview").json()["counts"]["agents"][0] > AGENTS
 
-        until(are_connected, 120)
+        until(are_connected)
         self.izar(f"models deploy echo --name large --replicas {AGENTS}")
