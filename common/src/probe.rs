@@ -42,3 +42,8 @@ pub fn job(deployment: &DeploymentId, revision: Hash, manifest: &Manifest, token
         capsule: Vec::new(),
     }
 }
+
+/// Whether [`job`] has made this job.
+pub fn is_probe(job: &Job) -> bool {
+    job.class == Class::Urgent && job.prompt == PROMPT && job.cache_salt == [0; 16]
+}

@@ -6,14 +6,18 @@
 //! returns all tokens that are due, one event for each as from a real model, and nothing runs
 //! between polls. The vectors of an embedding job follow the same schedule as the tokens of an
 //! answer.
+//!
+//! A test that must act in the middle of an answer holds it at a token: see [`Echo::with_holds`].
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use izar_common::chat::{Finish, Inputs, Job, JobEvent, Logprobs, Task, Token, Usage};
 use izar_common::health::Load;
 use izar_common::prefix::Sketch;
+use izar_common::probe::is_probe;
 
 use crate::sampler::mix;
 use crate::sequence::{self, Limits};
@@ -32,6 +36,9 @@ const EVENT_LIMIT: usize = 8192;
 
 /// How many tokens an answer returns in a row before it is the others' turn.
 const TURN_TOKENS: usize = 64;
+
+/// How often a held answer checks whether it may continue.
+const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 struct Answer {
     /// Distinguishes it from an earlier answer with the same number.
@@ -53,6 +60,8 @@ struct Answer {
     logprobs: Option<u8>,
     /// When the next token or vector is due.
     due: Instant,
+    /// The file with which a test can hold it.
+    hold_file: Option<PathBuf>,
 }
 
 /// The engine of the echo model.
@@ -67,6 +76,7 @@ pub struct Echo {
     serial: u64,
     /// Events of jobs that ended at their submission, for the next poll.
     immediate: Events,
+    hold_folder: Option<PathBuf>,
 }
 
 impl Echo {
@@ -83,7 +93,18 @@ impl Echo {
             due: BinaryHeap::new(),
             serial: 0,
             immediate: Vec::new(),
+            hold_folder: None,
         }
+    }
+
+    /// Lets tests hold answers. While the folder has a file with a deployment's name and the number
+    /// N in it, each answer of that deployment stops after its first N tokens, including those that
+    /// another worker has delivered. It continues at its usual pace when N grows or the file is gone.
+    ///
+    /// Probes and embeddings are never held, so the worker stays in service.
+    pub fn with_holds(mut self, folder: Option<PathBuf>) -> Self {
+        self.hold_folder = folder;
+        self
     }
 
     /// Accepts a job, or returns its last event if it ends at once.
@@ -125,6 +146,8 @@ impl Echo {
         let (serial, due) = self.schedule(now, number);
         let logprobs = job.sampling.logprobs;
         let (echoed, echo_from) = (echoed as u32, echo_from as u32);
+        let hold_folder = self.hold_folder.as_ref().filter(|_| !is_probe(job));
+        let hold_file = hold_folder.map(|folder| folder.join(job.deployment.as_str()));
         let answer = Answer {
             serial,
             prompt_tokens,
@@ -137,6 +160,7 @@ impl Echo {
             echoed,
             logprobs,
             due,
+            hold_file,
         };
         self.answers.insert(number, answer);
         None
@@ -183,6 +207,7 @@ impl Echo {
             echoed: 0,
             logprobs: None,
             due,
+            hold_file: None,
         };
         self.answers.insert(number, answer);
         None
@@ -212,6 +237,7 @@ impl Echo {
         until: Instant,
         mut give: impl FnMut(JobEvent),
     ) -> Option<Instant> {
+        let held_at = answer.hold_file.as_deref().and_then(read_hold);
         for _ in 0..TURN_TOKENS {
             if answer.due > until {
                 break;
@@ -250,6 +276,10 @@ impl Echo {
                 give(done(answer.prompt_tokens, answer.given));
                 return None;
             }
+            if held_at.is_some_and(|tokens| answer.given >= tokens) {
+                answer.due = until + HOLD_POLL_INTERVAL;
+                break;
+            }
             let token = word(answer.hash, answer.given);
             let logprobs = answer
                 .logprobs
@@ -270,6 +300,13 @@ impl Echo {
         }
         Some(answer.due)
     }
+}
+
+/// Returns how many tokens a hold allows, or `None` without a hold. A file without a number allows
+/// none, because a test may be in the middle of writing it.
+fn read_hold(file: &Path) -> Option<u32> {
+    let text = std::fs::read_to_string(file).ok()?;
+    Some(text.trim().parse().unwrap_or(0))
 }
 
 /// Returns the word at a position of the answer.
@@ -470,6 +507,69 @@ mod tests {
         echo.submit(start + 5 * MS, 1, job(&[1], &[], 3));
         assert_eq!(echo.poll(start + 2 * MS), []);
         assert_eq!(tokens(&echo.poll(start + 6 * MS), 1).len(), 1);
+    }
+
+    /// A model without delays, and the file that holds the answers to [`job`].
+    fn holdable(folder: &Path) -> (Echo, PathBuf) {
+        let echo = Echo::new(0, 0, 100).with_holds(Some(folder.to_owned()));
+        (echo, folder.join("d"))
+    }
+
+    #[test]
+    fn a_held_answer_stops_at_its_token_until_the_hold_is_raised_or_removed() {
+        let folder = tempfile::tempdir().unwrap();
+        let (mut echo, hold) = holdable(folder.path());
+        let start = Instant::now();
+        echo.submit(start, 1, job(&[1], &[], 8));
+        let whole = tokens(&echo.poll(start), 1);
+        assert_eq!(whole.len(), 8);
+
+        std::fs::write(&hold, "3\n").unwrap();
+        echo.submit(start, 2, job(&[1], &[], 8));
+        assert_eq!(tokens(&echo.poll(start), 2), whole[..3]);
+        assert!(echo.due().unwrap() > start, "it does not spin");
+        assert_eq!(echo.poll(start + 100 * MS), []);
+        assert_eq!(echo.load().jobs(), 1);
+
+        std::fs::write(&hold, "").unwrap();
+        assert_eq!(echo.poll(start + 200 * MS), []);
+        std::fs::write(&hold, "5").unwrap();
+        assert_eq!(tokens(&echo.poll(start + 300 * MS), 2), whole[3..5]);
+
+        std::fs::remove_file(&hold).unwrap();
+        let rest = echo.poll(start + 400 * MS);
+        assert_eq!(tokens(&rest, 2), whole[5..]);
+        assert_eq!((ended(&rest), echo.due()), (1, None));
+    }
+
+    #[test]
+    fn a_hold_counts_delivered_tokens_and_lets_a_cancelled_answer_go() {
+        let folder = tempfile::tempdir().unwrap();
+        let (mut echo, hold) = holdable(folder.path());
+        let start = Instant::now();
+        std::fs::write(hold, "3").unwrap();
+        echo.submit(start, 1, job(&[1], &[300, 301], 8));
+        assert_eq!(tokens(&echo.poll(start), 1).len(), 1);
+
+        echo.cancel(1);
+        assert_eq!(echo.poll(start + 100 * MS), []);
+        assert_eq!((echo.load().jobs(), echo.due()), (0, None));
+    }
+
+    #[test]
+    fn short_answers_probes_and_other_deployments_are_not_held() {
+        let folder = tempfile::tempdir().unwrap();
+        let (mut echo, hold) = holdable(folder.path());
+        let start = Instant::now();
+        std::fs::write(hold, "3").unwrap();
+        let mut probe = job(&[10, 11, 12, 13], &[], 8);
+        probe.class = izar_common::chat::Class::Urgent;
+        let mut other = job(&[1], &[], 8);
+        other.deployment = "other".parse().unwrap();
+        echo.submit(start, 1, job(&[1], &[], 3));
+        echo.submit(start, 2, probe);
+        echo.submit(start, 3, other);
+        assert_eq!((ended(&echo.poll(start)), echo.due()), (3, None));
     }
 
     #[test]

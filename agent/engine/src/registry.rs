@@ -39,6 +39,9 @@ const SLOWDOWN: &str = "IZAR_ECHO_SLOWDOWN";
 /// Another one: an echo worker reports a fall-back with this reason, like a card that failed a check.
 const FALL_BACK: &str = "IZAR_ECHO_FALL_BACK";
 
+/// Another one: a folder whose files hold the answers of echo workers. See [`Echo::with_holds`].
+const HOLD: &str = "IZAR_ECHO_HOLD";
+
 /// And another: a worker with a draft proposes all the tokens that it can, whatever they cost.
 const EAGER_DRAFT: &str = "IZAR_EAGER_DRAFT";
 
@@ -75,11 +78,13 @@ fn echo(model: &split::Load) -> Started {
         startup::report(Event::FellBack(reason));
     }
     let slower = slowdown(std::env::var(SLOWDOWN).ok().as_deref());
-    Ok(Box::new(Echo::new(
+    let echo = Echo::new(
         first_token_us.saturating_mul(slower),
         next_token_us.saturating_mul(slower),
         context as usize,
-    )))
+    );
+    let holds = std::env::var_os(HOLD).map(PathBuf::from);
+    Ok(Box::new(echo.with_holds(holds)))
 }
 
 fn decoder(model: split::Load, text: Option<PathBuf>, wake: Wake) -> Started {
