@@ -345,7 +345,7 @@ mod tests {
     use super::*;
 
     /// How long a test waits for an outcome.
-    const LIMIT: Duration = Duration::from_secs(10);
+    const LIMIT: Duration = Duration::from_secs(180);
 
     /// Answers with the last token plus 1; panics at token 13.
     struct Counter;

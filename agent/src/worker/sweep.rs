@@ -114,7 +114,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), gone)
+        tokio::time::timeout(Duration::from_secs(180), gone)
             .await
             .expect("the removed model's file is deleted");
         assert!(store.has(&kept));

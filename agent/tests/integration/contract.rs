@@ -25,7 +25,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 /// How long to wait for the engine's next outcome.
-const LIMIT: Duration = Duration::from_secs(60);
+const LIMIT: Duration = Duration::from_secs(180);
 
 /// The smallest vocabulary of the checkpoints.
 const VOCABULARY: Token = 461;

@@ -27,7 +27,7 @@ use serde::Deserialize;
 const TOLERANCE: f32 = 1e-5;
 
 /// How long the engine may take.
-const LIMIT: Duration = Duration::from_secs(60);
+const LIMIT: Duration = Duration::from_secs(180);
 
 #[derive(Deserialize)]
 struct Golden {

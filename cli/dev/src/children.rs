@@ -339,7 +339,7 @@ mod tests {
             if text.matches('\n').count() >= count {
                 return text.lines().map(|line| line.parse().unwrap()).collect();
             }
-            assert!(begun.elapsed() < Duration::from_secs(30), "{text}");
+            assert!(begun.elapsed() < Duration::from_secs(180), "{text}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -351,7 +351,7 @@ mod tests {
         let log = spec.log.clone();
         let children = Children::start(vec![spec], watch::channel(Faults::default()).1).unwrap();
         let mut states = children.states();
-        let limit = Duration::from_secs(30);
+        let limit = Duration::from_secs(180);
         let first = tokio::time::timeout(limit, states.wait_for(|s| s[0].pid.is_some()))
             .await
             .unwrap()

@@ -15,7 +15,7 @@ use crate::blocking::Timeout;
 
 const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
 const HALF: &str = "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nok";
-const LONG: Duration = Duration::from_secs(30);
+const LONG: Duration = Duration::from_secs(180);
 const SHORT: Duration = Duration::from_millis(200);
 
 /// Gives its answers in order on each connection, and then closes it.

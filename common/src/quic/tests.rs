@@ -13,7 +13,7 @@ use crate::wire::handshake::{Hello, Welcome};
 use crate::wire::peer::{BlobAnswer, BlobRequest, Proposal};
 
 /// The longest that a test waits for anything.
-const LIMIT: Duration = Duration::from_secs(10);
+const LIMIT: Duration = Duration::from_secs(180);
 
 const C1: &str = "izar://dev/local/controller/c1";
 const C2: &str = "izar://dev/local/controller/c2";

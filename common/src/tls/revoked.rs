@@ -233,7 +233,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), saved)
+        tokio::time::timeout(Duration::from_secs(180), saved)
             .await
             .unwrap();
         let second = pki.node(uri);

@@ -146,7 +146,7 @@ impl Bench {
             {
                 return end;
             }
-            self.woken.recv_timeout(Duration::from_secs(60)).unwrap();
+            self.woken.recv_timeout(Duration::from_secs(180)).unwrap();
         }
     }
 

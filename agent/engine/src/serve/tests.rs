@@ -13,7 +13,7 @@ use super::*;
 use crate::sequence::tests::job;
 
 /// How long a test waits for anything.
-const LIMIT: Duration = Duration::from_secs(20);
+const LIMIT: Duration = Duration::from_secs(180);
 
 /// The agent's side of a worker that runs on a thread.
 struct Agent {

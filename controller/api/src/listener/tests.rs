@@ -23,7 +23,8 @@ use super::clients::network;
 use super::*;
 use crate::routes::{complete, label, write_error};
 
-/// Time limit for every wait in these tests.
+/// Time limit for every wait in these tests. It is short, so that none of the server's default time
+/// limits can stand in for the one under test.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 struct Server {

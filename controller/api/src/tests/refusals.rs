@@ -270,6 +270,8 @@ async fn upload(world: &World, key: &str) -> tokio::net::TcpStream {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_that_uploads_slowly_only_delays_itself() {
     let world = World::start(Limits {
+        // Longer than the test waits, so the uploads do not make room by timing out.
+        body_ms: 600_000,
         memory_bytes: 1 << 20,
         ..Limits::default()
     })

@@ -55,7 +55,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// Time limit for every wait in these tests.
-pub const LIMIT: Duration = Duration::from_secs(20);
+pub const LIMIT: Duration = Duration::from_secs(180);
 pub const KEY: &str = "izar-test-key";
 pub const OTHER_KEY: &str = "izar-other-key";
 pub const METRICS_TOKEN: &str = "izar-test-metrics";

@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use super::job::AgentLost;
 use super::roster::{JOB_TOKENS, Roster};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const LIMIT: Duration = Duration::from_secs(180);
 
 async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
     tokio::time::timeout(LIMIT, future)

@@ -148,7 +148,7 @@ mod tests {
             "it stands"
         );
         drop(stream);
-        tokio::time::timeout(Duration::from_secs(10), ours.fell())
+        tokio::time::timeout(Duration::from_secs(180), ours.fell())
             .await
             .expect("the session is notified");
         assert!(

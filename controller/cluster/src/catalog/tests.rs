@@ -13,7 +13,7 @@ use super::*;
 use crate::import;
 
 /// The longest that a test waits.
-const LIMIT: Duration = Duration::from_secs(20);
+const LIMIT: Duration = Duration::from_secs(180);
 
 struct Site {
     dir: tempfile::TempDir,

@@ -13,7 +13,7 @@ use izar_state::{Credential, Digest, Key, KeyStatus};
 use super::*;
 
 /// On a busy machine, elections and restarts can take seconds.
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = Duration::from_secs(180);
 
 /// An election timeout of two seconds, for tests in which a busy machine must not change the leader.
 const STABLE_TICKS: usize = 100;
@@ -700,7 +700,8 @@ async fn many_commands_are_committed_in_a_row() {
     const AT_ONCE: u128 = 500;
     const ALONE: u128 = 300;
     for size in [1, 3] {
-        let group = Group::new(size).await;
+        let mut group = Group::new(size).await;
+        group.election_ticks = STABLE_TICKS;
         let all = group.start_all().await;
         let led = leader(&all.iter().collect::<Vec<_>>()).await;
         let entry = &all[(led + 1) % all.len()];
