@@ -42,8 +42,6 @@ pub fn run_in(program: &str, arguments: &[&str], environment: &[(String, String)
 
 /// Runs a daemon that must refuse to start, and returns its output. Panics if it keeps running.
 pub fn refused_start(program: &str, arguments: &[&str]) -> String {
-    const LIMIT: Duration = Duration::from_secs(20);
-    let limit = LIMIT * waiting::slowdown();
     let mut child = Command::new(crate::binaries::path(program))
         .args(arguments)
         .stdin(std::process::Stdio::null())
@@ -53,7 +51,7 @@ pub fn refused_start(program: &str, arguments: &[&str]) -> String {
         .unwrap_or_else(|error| panic!("run {program}: {error}"));
     let begin = Instant::now();
     while child.try_wait().expect("a child can be asked").is_none() {
-        if begin.elapsed() > limit {
+        if begin.elapsed() > waiting::HANG_LIMIT {
             let _ = child.kill();
             let output = child.wait_with_output().expect("a killed child ends");
             panic!(
@@ -127,6 +125,15 @@ impl Admin {
         self.json(&["status"])
     }
 
+    /// Waits until this controller knows a leader, and returns its name.
+    pub fn wait_leader(&self) -> String {
+        waiting::until("a leader", || {
+            let status = self.status()?;
+            let leader = status["leader"].as_str().context("there is none")?;
+            Ok(leader.to_owned())
+        })
+    }
+
     /// Creates an API key and returns it.
     pub fn create_key(&self, more: &[&str]) -> Result<String> {
         let mut arguments = vec!["keys", "create"];
@@ -165,7 +172,7 @@ impl Admin {
 
     /// Waits until this controller reports exactly this many ready replicas of a deployment.
     pub fn wait_ready(&self, deployment: &str, replicas: u64) {
-        waiting::until("ready replicas", waiting::SOON, || {
+        waiting::until("ready replicas", || {
             let ready = self.ready_replicas(deployment)?;
             ensure!(
                 ready == replicas,
@@ -185,6 +192,24 @@ impl Admin {
             .flatten()
             .find(|d| d["name"] == deployment);
         Ok(found.and_then(|d| d["ready"].as_u64()).unwrap_or(0))
+    }
+
+    /// Waits until at least `count` requests on this controller have reached a hold at `tokens`.
+    pub fn wait_held(&self, count: usize, tokens: u64) {
+        waiting::until("answers to reach their hold", || {
+            let held = self.held_requests(tokens)?;
+            ensure!(held >= count, "{held} of {count} have {tokens} tokens");
+            Ok(())
+        });
+    }
+
+    /// Returns how many requests this controller is answering that have at least this many tokens.
+    pub fn held_requests(&self, tokens: u64) -> Result<usize> {
+        let listed = self.json(&["requests", "list"])?;
+        let requests = listed["requests"].as_array().into_iter().flatten();
+        let answering = requests.filter(|request| request["state"] == "answering");
+        let held = answering.filter(|request| request["tokens"].as_u64() >= Some(tokens));
+        Ok(held.count())
     }
 
     /// Returns every turn that this controller knows.

@@ -8,7 +8,6 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
@@ -16,9 +15,8 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{self, ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-/// How long a server may send nothing before the story fails; far more than any delay that a story
-/// causes.
-const SILENCE: Duration = Duration::from_secs(180);
+use crate::waiting::HANG_LIMIT;
+
 /// The largest response body. No story comes near it.
 const BODY_LIMIT: usize = 64 << 20;
 
@@ -205,11 +203,11 @@ impl Client {
 
     /// Opens a connection on which a story sends its own bytes.
     pub fn connect(&self) -> Result<Connection> {
-        let tcp = TcpStream::connect_timeout(&self.address, Duration::from_secs(10))
+        let tcp = TcpStream::connect_timeout(&self.address, HANG_LIMIT)
             .with_context(|| format!("connect to {}", self.address))?;
         tcp.set_nodelay(true)?;
-        tcp.set_read_timeout(Some(SILENCE))?;
-        tcp.set_write_timeout(Some(SILENCE))?;
+        tcp.set_read_timeout(Some(HANG_LIMIT))?;
+        tcp.set_write_timeout(Some(HANG_LIMIT))?;
         let Some(config) = &self.tls else {
             return Ok(Connection::Plain(tcp));
         };

@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
@@ -10,14 +9,11 @@ use serde::Deserialize;
 
 use crate::cli::Admin;
 use crate::client::Client;
+use crate::hold::{self, Hold};
 use crate::{logs, process, waiting};
 
-/// The time limit for starting `izar dev`, including certificates and an election.
-const START: Duration = Duration::from_secs(60);
-/// Like [`START`], including downloading the model and loading its weights.
-const START_WITH_WEIGHTS: Duration = Duration::from_secs(300);
-/// The time limit from Ctrl-C until the last process has exited.
-const STOP: Duration = Duration::from_secs(30);
+/// The name of the folder with the holds, beside the cluster's own.
+const HOLDS: &str = "holds";
 
 /// The content of `izar dev --ready-file`.
 #[derive(Debug, Clone, Deserialize)]
@@ -107,9 +103,9 @@ impl Options {
             .tempdir()
             .expect("a temporary folder can be made");
         let limit = if self.model == "echo" {
-            START
+            waiting::HANG_LIMIT
         } else {
-            START_WITH_WEIGHTS
+            waiting::DOWNLOAD_LIMIT
         };
         let mark = process::new_mark();
         let (dir, ready_file) = (folder.path().join("c"), folder.path().join("ready.json"));
@@ -135,6 +131,7 @@ impl Options {
         // `izar dev` records there that it is running. With its own folder, commands in other tests
         // do not find this cluster.
         command.env("XDG_RUNTIME_DIR", folder.path());
+        command.env(hold::VARIABLE, folder.path().join(HOLDS));
         command.env(process::MARK, &mark).stdin(Stdio::null());
         command
             .stdout(output.try_clone().expect("a file has two ends"))
@@ -149,7 +146,7 @@ impl Options {
             finished: false,
             folder,
         };
-        waiting::until("izar dev to be ready", limit, || {
+        waiting::until_within("izar dev to be ready", limit, || {
             if let Some(status) = cluster.child.try_wait()? {
                 panic!("izar dev ended with {status}:\n{}", cluster.output());
             }
@@ -286,13 +283,22 @@ impl Cluster {
         self.wait_workers(name, replicas);
     }
 
+    /// Holds every answer of an echo deployment after this many tokens.
+    pub fn hold(&self, deployment: &str, tokens: u64) -> Hold {
+        Hold::new(&self.hold_folder(), deployment, tokens)
+    }
+
+    pub(crate) fn hold_folder(&self) -> PathBuf {
+        self.folder.path().join(HOLDS)
+    }
+
     /// Waits until every controller reports the replicas of a deployment as ready, and the ready file names
     /// their processes.
     pub fn wait_workers(&self, name: &str, replicas: usize) {
         for (_, admin) in self.admins() {
             admin.wait_ready(name, replicas as u64);
         }
-        waiting::until_true("the ready file to name the workers", waiting::SOON, || {
+        waiting::until_true("the ready file to name the workers", || {
             self.workers(name).len() == replicas
         });
     }
@@ -300,7 +306,7 @@ impl Cluster {
     /// Waits until this many controllers respond, know a leader, and report `replicas` ready
     /// workers of a deployment.
     pub fn wait_serving(&self, controllers: usize, deployment: &str, replicas: u64) {
-        waiting::until("every controller to serve", waiting::SOON, || {
+        waiting::until("every controller to serve", || {
             let admins = self.admins();
             ensure!(
                 admins.len() == controllers,
@@ -326,7 +332,7 @@ impl Cluster {
     }
     /// Waits until the ready file names another process in place of one that was killed.
     pub fn wait_successor(&self, victim: &Process) {
-        waiting::until("the killed process's successor", waiting::SOON, || {
+        waiting::until("the killed process's successor", || {
             let successor = self
                 .processes(&victim.role)
                 .into_iter()
@@ -345,7 +351,7 @@ impl Cluster {
     /// the `expected` ones.
     pub fn finish(mut self, expected: &[&str]) {
         process::signal(self.child.id(), Signal::SIGINT).expect("izar dev runs");
-        waiting::until_true("izar dev to end", STOP, || {
+        waiting::until_true("izar dev to end", || {
             self.child.try_wait().is_ok_and(|status| status.is_some())
         });
         let status = self

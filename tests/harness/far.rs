@@ -13,7 +13,7 @@ use serde::Deserialize;
 use crate::cluster::Cluster;
 use crate::nodes::issue_of;
 use crate::relay::Relay;
-use crate::{process, waiting};
+use crate::{hold, process, waiting};
 
 /// The names that `izar dev` gives its cluster and site.
 const CLUSTER: &str = "dev";
@@ -64,6 +64,7 @@ impl Far {
             .arg("--config")
             .arg(config)
             .env(process::MARK, cluster.mark())
+            .env(hold::VARIABLE, cluster.hold_folder())
             .env_remove("JOURNAL_STREAM")
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("a file has two ends"))
@@ -89,7 +90,7 @@ impl Far {
     /// Stops the agent as `systemctl stop` does.
     pub fn stop(mut self) {
         process::signal(self.child.id(), Signal::SIGTERM).expect("it runs");
-        waiting::until_true("the far agent to end", waiting::SOON, || {
+        waiting::until_true("the far agent to end", || {
             self.child.try_wait().is_ok_and(|s| s.is_some())
         });
         let status = self.child.wait().expect("it has ended");

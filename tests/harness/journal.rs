@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 
 use anyhow::ensure;
 
-use crate::waiting::{SOON, until};
+use crate::waiting::until;
 
 /// The largest datagram. Our records have some kilobytes; larger ones would arrive as files.
 const DATAGRAM: usize = 256 << 10;
@@ -92,7 +92,7 @@ impl Journal {
     /// Waits for a record with this MESSAGE_ID for which `is` returns true, and returns it.
     pub fn wait(&self, id: &str, is: impl Fn(&Record) -> bool) -> Record {
         let mut found = None;
-        until(&format!("MESSAGE_ID={id}"), SOON, || {
+        until(&format!("MESSAGE_ID={id}"), || {
             let records = self.records.lock().expect("no panic here");
             found = records
                 .iter()

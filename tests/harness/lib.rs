@@ -7,7 +7,9 @@
 //! - `relay` forwards and records traffic; `manager`, `journal` and `store` replace systemd, journald
 //!   and an S3-compatible store.
 //! - `prerequisites` installs packages, and reports what a machine cannot run.
-//! - `tiny` is a model whose answers are the same every time.
+//! - `tiny` is a model whose answers are the same every time, and `hold` stops the echo model's
+//!   answers at a token.
+//! - `ports` reserves ports among all tests on the machine.
 //! - `logs` turns every warning that a story does not expect into a failure, and `waiting` waits for
 //!   conditions.
 //!
@@ -20,11 +22,13 @@ pub mod client;
 pub mod cluster;
 pub mod far;
 pub mod gpus;
+pub mod hold;
 pub mod journal;
 pub mod logs;
 pub mod manager;
 pub mod nodes;
 pub mod openai;
+pub mod ports;
 pub mod prerequisites;
 pub mod process;
 pub mod program;

@@ -148,7 +148,7 @@ impl Manager {
 
     /// Waits for this many notifications that begin with this text.
     pub fn wait_count(&self, begins: &str, count: usize) {
-        waiting::until(begins, waiting::SOON, || {
+        waiting::until(begins, || {
             let said = self.said();
             let heard = said.iter().filter(|said| said.starts_with(begins)).count();
             anyhow::ensure!(heard >= count, "{heard} of {count} times: {said:?}");

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -14,14 +14,19 @@ use nix::sys::signal::Signal;
 
 use crate::cli::{self, Admin};
 use crate::client::Client;
+use crate::hold::{self, Hold};
 use crate::journal::Journal;
 use crate::manager::Manager;
+use crate::ports::Port;
 use crate::relay::Relay;
 use crate::{logs, process, waiting};
 
 /// The cluster name that this module uses.
 pub const CLUSTER: &str = "story";
 const SITE: &str = "local";
+
+/// The name of the folder with the holds.
+const HOLDS: &str = "holds";
 
 /// A site whose processes the story starts one by one.
 #[derive(Debug)]
@@ -36,9 +41,9 @@ pub struct Site {
 }
 
 /// A controller's QUIC addresses.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct Place {
-    listen: SocketAddr,
+    listen: Port,
     /// The address that other nodes use: its relay's, or its own.
     reached: SocketAddr,
 }
@@ -65,10 +70,10 @@ impl Site {
             level,
         };
         for i in 1..=controllers {
-            let listen = free_udp_port();
-            let mut reached = listen;
+            let listen = Port::reserve();
+            let mut reached = listen.address;
             if relayed {
-                let relay = Relay::udp(&format!("quic of c{i}"), listen);
+                let relay = Relay::udp(&format!("quic of c{i}"), listen.address);
                 reached = relay.address;
                 site.relays.push(relay);
             }
@@ -106,12 +111,12 @@ impl Site {
     }
     /// The address of a controller's QUIC socket itself, without any relay.
     pub fn quic(&self, controller: usize) -> SocketAddr {
-        self.controllers[controller - 1].listen
+        self.controllers[controller - 1].listen.address
     }
 
     fn controller_config(&self, node: &str, index: usize) -> String {
         let folder = self.folder.path().display();
-        let (listen, level) = (self.controllers[index].listen, self.level);
+        let (listen, level) = (self.controllers[index].listen.address, self.level);
         let mut text = format!(
             r#"cluster = "{CLUSTER}"
 site = "{SITE}"
@@ -200,7 +205,7 @@ level = "{level}"
     /// Waits until a controller knows a leader.
     pub fn wait_led(&mut self, controller: usize) {
         let node = format!("c{controller}");
-        waiting::until("a leader", waiting::SOON, || {
+        waiting::until("a leader", || {
             let child = self.running.get_mut(&node).context("not started")?;
             if let Some(status) = child.try_wait()? {
                 panic!(
@@ -264,6 +269,7 @@ level = "{level}"
             .arg(self.config(node))
             .current_dir(self.folder.path())
             .env(process::MARK, &self.mark)
+            .env(hold::VARIABLE, self.path(HOLDS))
             .env_remove("JOURNAL_STREAM")
             .env("IZAR_FAKE_NVML", self.path(&format!("{node}.gpus")))
             .stdout(log.try_clone().expect("a file has two ends"))
@@ -277,6 +283,11 @@ level = "{level}"
     pub fn start_agent(&mut self, node: &str) {
         self.write_agent(node);
         self.start("izar-agent", node);
+    }
+
+    /// Holds every answer of an echo deployment after this many tokens.
+    pub fn hold(&self, deployment: &str, tokens: u64) -> Hold {
+        Hold::new(&self.path(HOLDS), deployment, tokens)
     }
 
     pub fn admin(&self, controller: usize) -> Admin {
@@ -307,7 +318,7 @@ level = "{level}"
         let mut child = self.running.remove(node).expect("the story started it");
         process::signal(child.id(), Signal::SIGTERM)
             .unwrap_or_else(|error| panic!("stop {node}: {error}"));
-        waiting::until_true("the daemon to end", waiting::SOON, || {
+        waiting::until_true("the daemon to end", || {
             child.try_wait().is_ok_and(|s| s.is_some())
         });
         let status = child.wait().expect("it has ended");
@@ -321,7 +332,7 @@ level = "{level}"
     /// Waits until a node exits by itself, and returns whether it succeeded.
     pub fn wait_ended(&mut self, node: &str) -> bool {
         let mut child = self.running.remove(node).expect("the story started it");
-        waiting::until("the daemon to end by itself", waiting::SOON, || {
+        waiting::until("the daemon to end by itself", || {
             child.try_wait()?.context("it runs")
         })
         .success()
@@ -340,9 +351,7 @@ level = "{level}"
     fn end(&mut self, node: &str, by: Signal) {
         let mut child = self.running.remove(node).expect("the story started it");
         process::signal(child.id(), by).unwrap_or_else(|error| panic!("end {node}: {error}"));
-        waiting::until_true("the daemon to end", waiting::SOON, || {
-            !process::runs(child.id())
-        });
+        waiting::until_true("the daemon to end", || !process::runs(child.id()));
         // A debugger that holds one of its threads may have collected the exit status first.
         let _ = child.wait();
     }
@@ -505,10 +514,4 @@ pub fn write_secret(path: &Path) {
         .expect("the folder is ours");
     file.write_all(digits.as_bytes())
         .expect("a small file can be written");
-}
-
-/// Finds a UDP port that was free a moment ago.
-fn free_udp_port() -> SocketAddr {
-    let socket = UdpSocket::bind("127.0.0.1:0").expect("loopback has a free port");
-    socket.local_addr().expect("a bound socket has an address")
 }

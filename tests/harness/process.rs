@@ -166,13 +166,11 @@ mod tests {
             .args(["-c", "while :; do :; done"])
             .spawn()
             .unwrap();
-        crate::waiting::until_true("the shell", crate::waiting::SOON, || {
-            command_line(child.id()).starts_with("sh ")
-        });
+        crate::waiting::until_true("the shell", || command_line(child.id()).starts_with("sh "));
         wedge(child.id(), "sh");
         assert_eq!(stat_fields(child.id()).unwrap()[0], "t");
         kill_hard(child.id());
-        crate::waiting::until_true("its end", crate::waiting::SOON, || !runs(child.id()));
+        crate::waiting::until_true("its end", || !runs(child.id()));
         // The thread that held it may have collected the exit status first.
         let _ = child.wait();
     }
@@ -185,9 +183,7 @@ mod tests {
             .env(MARK, &mark)
             .spawn()
             .unwrap();
-        crate::waiting::until_true("the child's environment", crate::waiting::SOON, || {
-            marked(&mark) == [child.id()]
-        });
+        crate::waiting::until_true("the child's environment", || marked(&mark) == [child.id()]);
         kill_hard(child.id());
         child.wait().unwrap();
         assert!(marked(&mark).is_empty());

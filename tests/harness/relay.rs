@@ -275,7 +275,9 @@ mod tests {
         let clients = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
         let mut buffer = [0; 64];
         for (i, client) in clients.iter().enumerate() {
-            client.set_read_timeout(Some(crate::waiting::SOON)).unwrap();
+            client
+                .set_read_timeout(Some(crate::waiting::HANG_LIMIT))
+                .unwrap();
             client
                 .send_to(format!("hello {i}").as_bytes(), relay.address)
                 .unwrap();
@@ -290,7 +292,9 @@ mod tests {
     #[test]
     fn a_cut_link_drops_everything_until_it_is_restored() {
         let server = UdpSocket::bind("127.0.0.1:0").unwrap();
-        server.set_read_timeout(Some(crate::waiting::SOON)).unwrap();
+        server
+            .set_read_timeout(Some(crate::waiting::HANG_LIMIT))
+            .unwrap();
         let relay = Relay::link("test", server.local_addr().unwrap());
         let client = UdpSocket::bind("127.0.0.1:0").unwrap();
         let mut buffer = [0; 64];
@@ -298,9 +302,7 @@ mod tests {
         client.send_to(b"lost", relay.address).unwrap();
         // The relay handles datagrams in order, so one that arrives after the link was restored proves that
         // the earlier ones were dropped.
-        crate::waiting::until_true("the relay to take it", crate::waiting::SOON, || {
-            relay.lost() == 1
-        });
+        crate::waiting::until_true("the relay to take it", || relay.lost() == 1);
         relay.heal();
         client.send_to(b"heard", relay.address).unwrap();
         let (n, _) = server.recv_from(&mut buffer).unwrap();

@@ -5,54 +5,44 @@ use std::time::{Duration, Instant};
 /// The shortest pause between two checks. A costly check, such as a command, gets a longer one.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Most things happen within a second. The limit only matters if a story fails or the machine is
-/// busy.
-pub const SOON: Duration = Duration::from_secs(30);
+/// How long a story waits before it counts as hung. A wait that succeeds costs nothing, so this is
+/// far longer than anything takes, even on a busy machine.
+pub const HANG_LIMIT: Duration = Duration::from_secs(180);
 
-/// The runnable threads for each core that the limits allow for.
-const USUAL_LOAD: f64 = 4.0;
-/// A story that hangs must still end.
-const MAX_SLOWDOWN: u32 = 6;
+/// The same for a wait that includes the download of a model.
+pub const DOWNLOAD_LIMIT: Duration = Duration::from_secs(600);
 
-/// Calls `look` until it succeeds, and returns the result. Panics with the last error when `limit`
-/// has passed. Limits of [`SOON`] and more grow with the [`slowdown`].
-pub fn until<T>(what: &str, limit: Duration, mut look: impl FnMut() -> anyhow::Result<T>) -> T {
+/// Calls `look` until it succeeds, and returns the result. Panics with the last error after
+/// [`HANG_LIMIT`].
+pub fn until<T>(what: &str, look: impl FnMut() -> anyhow::Result<T>) -> T {
+    until_within(what, HANG_LIMIT, look)
+}
+
+/// Like [`until`], for a condition.
+pub fn until_true(what: &str, mut look: impl FnMut() -> bool) {
+    until(what, || {
+        anyhow::ensure!(look(), "not yet");
+        Ok(())
+    });
+}
+
+/// Like [`until`], with another limit: for a download, or where the time is what a story tests.
+pub fn until_within<T>(
+    what: &str,
+    limit: Duration,
+    mut look: impl FnMut() -> anyhow::Result<T>,
+) -> T {
     let begin = Instant::now();
-    let mut stretched = limit;
     loop {
-        if limit >= SOON {
-            stretched = stretched.max(limit * slowdown());
-        }
         let check = Instant::now();
         match look() {
             Ok(found) => return found,
-            Err(reason) if begin.elapsed() > stretched => {
-                panic!("waited {stretched:?} for {what}: {reason:#}")
+            Err(reason) if begin.elapsed() > limit => {
+                panic!("waited {limit:?} for {what}: {reason:#}")
             }
             Err(_) => std::thread::sleep((2 * check.elapsed()).clamp(PAUSE, 10 * PAUSE)),
         }
     }
-}
-
-/// Like [`until`], for a condition.
-pub fn until_true(what: &str, limit: Duration, mut look: impl FnMut() -> bool) {
-    until(what, limit, || {
-        if look() {
-            Ok(())
-        } else {
-            anyhow::bail!("not yet")
-        }
-    });
-}
-
-/// How many times longer than usual work takes now: 1 unless the machine is overloaded. A story that
-/// must act in the middle of an answer slows its model by this factor.
-pub fn slowdown() -> u32 {
-    let averages = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    let last_minute = averages.split(' ').next().unwrap_or_default();
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let load = last_minute.parse::<f64>().unwrap_or(0.0) / cores as f64;
-    ((load / USUAL_LOAD).round() as u32).clamp(1, MAX_SLOWDOWN)
 }
 
 #[cfg(test)]
@@ -62,7 +52,7 @@ mod tests {
     #[test]
     fn waiting_ends_when_the_condition_holds() {
         let mut looks = 0;
-        until_true("three looks", SOON, || {
+        until_true("three looks", || {
             looks += 1;
             looks == 3
         });
@@ -72,6 +62,8 @@ mod tests {
     #[test]
     #[should_panic(expected = "waited 1ms for the moon: not yet")]
     fn waiting_gives_up_with_the_reason() {
-        until_true("the moon", Duration::from_millis(1), || false);
+        until_within::<()>("the moon", Duration::from_millis(1), || {
+            Err(anyhow::anyhow!("not yet"))
+        });
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use izar_tests::cli::Turn;
 use izar_tests::client::{Client, Transcript};
 use izar_tests::cluster::{Cluster, Options};
-use izar_tests::waiting::{SOON, until};
+use izar_tests::waiting::until;
 use serde_json::{Value, json};
 
 fn chat(model: &str, more: Value) -> Value {
@@ -23,7 +23,7 @@ const COMPLETIONS: &str = "/v1/completions";
 /// Waits until every controller lists exactly the turns in `ids`, all closed and identical; returns
 /// them.
 fn recorded(cluster: &Cluster, ids: &BTreeSet<String>) -> Vec<Turn> {
-    until("every controller to list every request once", SOON, || {
+    until("every controller to list every request once", || {
         let mut first = None;
         for (node, admin) in cluster.admins() {
             let turns = admin.turns_by_id()?;
@@ -251,7 +251,9 @@ fn the_small_routes_answer(client: &Client) {
 fn a_client_that_disconnects_cancels_the_computation_but_not_the_record() {
     let _machine = izar_tests::shared();
     let cluster = Options::echo(1, 1).start();
-    cluster.deploy_echo("slow", 1, 5, 50);
+    cluster.deploy_echo("slow", 1, 5, 5);
+    // Only a cancellation can end these answers.
+    let _hold = cluster.hold("slow", 5);
     let client = cluster.client();
     let mut answer = client
         .stream(
@@ -276,7 +278,7 @@ fn a_client_that_disconnects_cancels_the_computation_but_not_the_record() {
     // The second client disconnects before its answer has begun.
     leave_while_computing(&client, &cluster);
 
-    until("both to be recorded as cancelled", SOON, || {
+    until("both to be recorded as cancelled", || {
         let turns = cluster.admin().turns_by_id()?;
         let cancelled = turns
             .values()
@@ -289,7 +291,7 @@ fn a_client_that_disconnects_cancels_the_computation_but_not_the_record() {
         );
         Ok(())
     });
-    until("the worker to be idle", SOON, || {
+    until("the worker to be idle", || {
         let agents = cluster.admin().json(&["agents", "list"])?;
         let workers = agents["agents"][0]["workers"]
             .as_array()
@@ -302,7 +304,7 @@ fn a_client_that_disconnects_cancels_the_computation_but_not_the_record() {
         anyhow::ensure!(workers.len() == 2 && running == 0, "{agents}");
         Ok(())
     });
-    until("no request to run", SOON, || {
+    until("no request to run", || {
         let requests = cluster.admin().json(&["requests", "list"])?;
         anyhow::ensure!(requests["requests"] == json!([]), "{requests}");
         Ok(())
@@ -322,7 +324,7 @@ fn leave_while_computing(client: &Client, cluster: &Cluster) {
     );
     connection.write_all(head.as_bytes()).unwrap();
     connection.flush().unwrap();
-    until("the unstreamed request to run", SOON, || {
+    until("the unstreamed request to run", || {
         let requests = cluster.admin().json(&["requests", "list"])?;
         let unstreamed = requests["requests"]
             .as_array()

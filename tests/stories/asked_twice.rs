@@ -4,11 +4,12 @@
 use izar_tests::client::{Client, Response};
 use izar_tests::cluster::Options;
 use izar_tests::process;
-use izar_tests::waiting::{SOON, slowdown, until};
+use izar_tests::waiting::{until, until_true};
 use serde_json::{Value, json};
 
-/// Enough for two seconds.
 const TOKENS: u64 = 40;
+/// Where an answer is held.
+const HELD_AT: u64 = 5;
 
 fn body(say: &str) -> Value {
     let messages = json!([{ "role": "user", "content": say }]);
@@ -18,7 +19,7 @@ fn body(say: &str) -> Value {
 /// Sends a request, and repeats it while the first one is still running elsewhere or no controller
 /// can record it.
 fn ask(client: &Client, name: &str, say: &str) -> Response {
-    until("an answer", SOON, || {
+    until("an answer", || {
         let answer = client
             .with_header("idempotency-key", name)
             .post("/v1/chat/completions", &body(say))?;
@@ -51,15 +52,22 @@ fn same(one: &Response, two: &Response) {
 fn a_repeated_request_has_one_answer_and_one_record_whatever_dies() {
     let _machine = izar_tests::shared();
     let cluster = Options::echo(3, 2).start();
-    cluster.deploy_echo("slow", 2, 50, 50 * u64::from(slowdown()));
+    cluster.deploy_echo("slow", 2, 5, 15);
     cluster.wait_serving(3, "slow", 2);
     let clients = cluster.clients();
     let (one, two) = (&clients[0].1, &clients[1].1);
 
     // At the same time on two controllers, and then once more.
     let (first, second) = std::thread::scope(|scope| {
+        let hold = cluster.hold("slow", HELD_AT);
         let first = scope.spawn(|| ask(one, "a", "Count."));
-        (ask(two, "a", "Count."), first.join().unwrap())
+        let second = scope.spawn(|| ask(two, "a", "Count."));
+        until_true("either controller to be answering", || {
+            let mut admins = cluster.admins().into_iter();
+            admins.any(|(_, admin)| admin.held_requests(HELD_AT).is_ok_and(|held| held > 0))
+        });
+        hold.release();
+        (first.join().unwrap(), second.join().unwrap())
     });
     same(&first, &second);
     same(&first, &ask(two, "a", "Count."));
@@ -85,20 +93,12 @@ fn a_repeated_request_has_one_answer_and_one_record_whatever_dies() {
         .unwrap()
         .1;
     std::thread::scope(|scope| {
+        let _hold = cluster.hold("slow", HELD_AT);
         let broken = scope.spawn(|| {
             one.with_header("idempotency-key", "b")
                 .post("/v1/chat/completions", &body("Count on."))
         });
-        until("the answer to begin", SOON, || {
-            let requests = admin.json(&["requests", "list"])?;
-            let answering = requests["requests"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .any(|r| r["state"] == "answering");
-            anyhow::ensure!(answering, "{requests}");
-            Ok(())
-        });
+        admin.wait_held(1, HELD_AT);
         process::kill_hard(victim.pid);
         assert!(broken.join().unwrap().is_err(), "its answer is lost");
     });
@@ -121,7 +121,7 @@ fn a_repeated_request_has_one_answer_and_one_record_whatever_dies() {
     }
     cluster.wait_serving(3, "slow", 2);
     same(&first, &ask(returned, "a", "Count."));
-    until("every turn to be closed", SOON, || {
+    until("every turn to be closed", || {
         let turns = cluster.admins()[1].1.turns_by_id()?;
         let ended: Vec<&str> = turns.values().map(|turn| turn.outcome.as_str()).collect();
         anyhow::ensure!(ended == ["finished", "finished"], "{ended:?}");

@@ -11,7 +11,7 @@ use izar_tests::cli::{self, Output};
 use izar_tests::client::Client;
 use izar_tests::logs;
 use izar_tests::nodes::Site;
-use izar_tests::waiting::{SOON, until, until_true};
+use izar_tests::waiting::{until, until_true};
 use serde_json::{Value, json};
 
 const CHAT: &str = "/v1/chat/completions";
@@ -24,14 +24,14 @@ fn body(model: &str, stream: bool) -> Value {
     json!({ "model": model, "messages": messages, "max_tokens": 8, "stream": stream })
 }
 
-/// Three controllers, an agent, and two deployments: one answers at once, the other keeps its turns
-/// open.
+/// Three controllers, an agent, and two deployments: one answers at once, the other can be held to keep
+/// its turns open.
 fn site() -> Site {
     let mut site = Site::new(3, false);
     site.start_controllers();
     site.start_agent("a1");
     site.admin(1).deploy_echo("echo", 1, 0, 1);
-    site.admin(1).deploy_echo("slow", 1, 60_000, 1);
+    site.admin(1).deploy_echo("slow", 1, 5, 1);
     wait_serving(&site);
     site
 }
@@ -128,7 +128,7 @@ fn an_audit_segment_is_copied_to_a_place_once_and_comes_back_to_a_controller_tha
     // Enough to fill a segment of 16 MiB: each note is recorded three times, including before and after.
     site.note_backups(1, 1_400);
     let sealed = |node: &str| names(&site.data(node).join("audit/sealed"), "");
-    until_true("a segment to be sealed", SOON, || {
+    until_true("a segment to be sealed", || {
         sealed("c1").len() == 1 && sealed("c3").len() == 1
     });
     assert_eq!(sealed("c1"), sealed("c3"), "members seal the same files");
@@ -177,7 +177,7 @@ fn an_audit_segment_is_copied_to_a_place_once_and_comes_back_to_a_controller_tha
     site.start("izar-controller", "c3");
     site.wait_led(3);
     let sealed = |node: &str| names(&site.data(node).join("audit/sealed"), "");
-    until_true("the segment to come from another controller", SOON, || {
+    until_true("the segment to come from another controller", || {
         sealed("c3") == sealed("c1")
     });
     site.finish(&["this member had lost its data"]);
@@ -193,12 +193,13 @@ fn a_cluster_backed_up_under_load_can_be_restored() {
         .json(&["keys", "revoke", revoked["id"].as_str().unwrap()])
         .unwrap();
     let clients: Vec<Client> = (1..=3).map(|i| site.client(i, Some(&key))).collect();
-    until_true("the key to be known", SOON, || {
+    until_true("the key to be known", || {
         clients.iter().all(|client| status_of(client) == 200)
     });
+    let _hold = site.hold("slow", 0);
     let open = clients[0].stream(CHAT, &body("slow", true)).unwrap();
     let open_id = open.header("x-request-id").unwrap().to_owned();
-    until_true("the turn to be open", SOON, || {
+    until_true("the turn to be open", || {
         turns(&site, 1, "running").contains(&open_id)
     });
 
@@ -215,7 +216,7 @@ fn a_cluster_backed_up_under_load_can_be_restored() {
             });
         }
         let count = || answered.lock().unwrap().len();
-        until_true("requests to be answered", SOON, || count() > 30);
+        until_true("requests to be answered", || count() > 30);
         // An answer without an idempotency key is recorded as finished shortly after the client has
         // it.
         let before: BTreeSet<String> = answered.lock().unwrap().clone();
@@ -224,7 +225,7 @@ fn a_cluster_backed_up_under_load_can_be_restored() {
             .json(&["backup", "--to", text(&kept)])
             .unwrap();
         let after = count();
-        until_true("requests to be answered afterwards", SOON, || {
+        until_true("requests to be answered afterwards", || {
             count() > after + 10
         });
         ended.store(true, Ordering::Relaxed);
@@ -273,7 +274,7 @@ fn a_cluster_backed_up_under_load_can_be_restored() {
     wait_serving(&site);
     for controller in 1..=3 {
         let client = site.client(controller, Some(&key));
-        until_true("the key to work", SOON, || status_of(&client) == 200);
+        until_true("the key to work", || status_of(&client) == 200);
         assert_eq!(
             status_of(&client.with_key(revoked["key"].as_str())),
             401,
@@ -336,7 +337,7 @@ fn a_cluster_that_lost_its_quorum_for_good_continues_from_one_member() {
         (1..=3).filter(|i| *i != survivor).collect(),
     );
     let client = site.client(survivor, Some(&key));
-    until_true("the key to be known", SOON, || status_of(&client) == 200);
+    until_true("the key to be known", || status_of(&client) == 200);
     let kept: BTreeSet<String> = (0..20).map(|_| ask(&client).unwrap()).collect();
     let known = site.admin(survivor).status().unwrap()["applied"]
         .as_u64()
@@ -345,14 +346,12 @@ fn a_cluster_that_lost_its_quorum_for_good_continues_from_one_member() {
     // The survivor hangs while the others make decisions; then they are lost with their disks.
     izar_tests::process::stop(site.pid(&left));
     let unheard = site.admin(others[0]);
-    let lost_key = until("a key that the survivor does not hear of", SOON, || {
+    let lost_key = until("a key that the survivor does not hear of", || {
         unheard.create_key(&[])
     });
     let lost_turn = {
         let client = site.client(others[0], Some(&key));
-        until("a turn that the survivor does not hear of", SOON, || {
-            ask(&client)
-        })
+        until("a turn that the survivor does not hear of", || ask(&client))
     };
     for other in &others {
         site.kill(&format!("c{other}"));
@@ -375,7 +374,7 @@ fn a_cluster_that_lost_its_quorum_for_good_continues_from_one_member() {
     wait_serving(&site);
     for controller in 1..=3 {
         let client = site.client(controller, Some(&key));
-        until_true("the key to work", SOON, || status_of(&client) == 200);
+        until_true("the key to work", || status_of(&client) == 200);
         assert_eq!(
             status_of(&client.with_key(Some(&lost_key))),
             401,
@@ -421,18 +420,18 @@ fn a_returning_member_of_the_old_incarnation_does_no_harm_and_can_be_restored() 
         .for_each(|node| drop(restore(&site, node, &file)));
     (1..=3).for_each(|i| site.start("izar-controller", &format!("c{i}")));
     [1, 2].into_iter().for_each(|i| site.wait_led(i));
-    let new_key = until("a key of the new life", SOON, || {
+    let new_key = until("a key of the new life", || {
         site.admin(1).create_key(&["--note", "new"])
     });
     for controller in [1, 2] {
         let client = site.client(controller, Some(&new_key));
-        until_true("the new life to serve", SOON, || status_of(&client) == 200);
+        until_true("the new life to serve", || status_of(&client) == 200);
         let leader = site.admin(controller).status().unwrap()["leader"].clone();
         assert!(leader == "c1" || leader == "c2", "{leader}");
         let keys = site.admin(controller).json(&["keys", "list"]).unwrap();
         assert_eq!(keys["keys"].as_array().map(Vec::len), Some(2), "{keys}");
     }
-    until_true("it to be told of", SOON, || {
+    until_true("it to be told of", || {
         logs::read(&site.logs())
             .iter()
             .any(|line| line.text.contains(UNHEARD) && line.text.contains("life=2 its=1"))
@@ -453,7 +452,6 @@ fn a_returning_member_of_the_old_incarnation_does_no_harm_and_can_be_restored() 
         let client = site.client(3, Some(key));
         until_true(
             "the restored member to know what the new life decided",
-            SOON,
             || status_of(&client) == 200,
         );
     }
@@ -550,7 +548,7 @@ fn a_member_of_another_incarnation_acknowledges_nothing_to_the_old_one() {
             .iter()
             .any(|line| line.text.contains(UNHEARD) && line.text.contains(from))
     };
-    until_true("both sides to say so", SOON, || {
+    until_true("both sides to say so", || {
         lives("life=1 its=2") && lives("life=2 its=1")
     });
     let others: Vec<usize> = (1..=3).filter(|i| *i != alone).collect();
@@ -559,7 +557,7 @@ fn a_member_of_another_incarnation_acknowledges_nothing_to_the_old_one() {
         .create_key(&["--note", "of the old life"])
         .unwrap();
     let clients: Vec<Client> = others.iter().map(|i| site.client(*i, Some(&key))).collect();
-    until_true("the old life to go on", SOON, || {
+    until_true("the old life to go on", || {
         clients.iter().all(|client| status_of(client) == 200)
     });
     assert!(
@@ -569,7 +567,7 @@ fn a_member_of_another_incarnation_acknowledges_nothing_to_the_old_one() {
 
     // With one of the old members down, the other one cannot decide anything.
     site.kill(&format!("c{}", others[0]));
-    until("the old life to have lost its majority", SOON, || {
+    until("the old life to have lost its majority", || {
         let status = site.admin(others[1]).status()?;
         ensure!(status["leader"].is_null(), "{status}");
         Ok(())
@@ -581,7 +579,7 @@ fn a_member_of_another_incarnation_acknowledges_nothing_to_the_old_one() {
     );
     site.start("izar-controller", &format!("c{}", others[0]));
     site.wait_led(others[1]);
-    until_true("the old life to go on again", SOON, || {
+    until_true("the old life to go on again", || {
         status_of(&clients[1]) == 200
     });
     site.finish(&[UNHEARD, "no leader; the cluster cannot commit changes"]);

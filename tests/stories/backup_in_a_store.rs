@@ -12,7 +12,7 @@ use izar_tests::client::Client;
 use izar_tests::nodes::Site;
 use izar_tests::prerequisites::Download;
 use izar_tests::store::Store;
-use izar_tests::waiting::{SOON, until_true};
+use izar_tests::waiting::until_true;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
@@ -50,7 +50,7 @@ fn a_cluster_can_be_restored_from_a_backup_in_a_store() {
     (1..=3).for_each(|controller| site.admin(controller).wait_ready("echo", 1));
     let key = site.admin(1).create_key(&[]).unwrap();
     let client = site.client(2, Some(&key));
-    until_true("the key to be known", SOON, || asked(&client) == 200);
+    until_true("the key to be known", || asked(&client) == 200);
 
     let socket = site.path("c2.sock");
     let take = || {
@@ -118,7 +118,7 @@ fn a_cluster_can_be_restored_from_a_backup_in_a_store() {
 
     for controller in 1..=3 {
         let admin = site.admin(controller);
-        until_true("all to know of it", SOON, || {
+        until_true("all to know of it", || {
             admin.status().unwrap()["last_backup"]["kept_as"] == file
         });
         let page = site.client(controller, None).metrics().unwrap();
@@ -149,7 +149,7 @@ fn a_cluster_can_be_restored_from_a_backup_in_a_store() {
     for controller in 1..=3 {
         site.admin(controller).wait_ready("echo", 1);
         let client = site.client(controller, Some(&key));
-        until_true("the key to work", SOON, || asked(&client) == 200);
+        until_true("the key to work", || asked(&client) == 200);
     }
     site.finish(&[]);
 }
@@ -316,11 +316,11 @@ fn an_interrupted_backup_leaves_nothing_in_a_store() {
         .spawn()
         .unwrap();
     let hanging = begin();
-    until_true("the upload to begin", SOON, || {
+    until_true("the upload to begin", || {
         store.look("backups")["uploads"] == 1
     });
     izar_tests::process::signal(waiting.id(), Signal::SIGTERM).unwrap();
-    until_true("it to end", SOON, || waiting.try_wait().unwrap().is_some());
+    until_true("it to end", || waiting.try_wait().unwrap().is_some());
     let output = waiting.wait_with_output().unwrap();
     assert!(
         String::from_utf8_lossy(&output.stderr).contains("stopped by a signal"),

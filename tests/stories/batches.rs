@@ -1,7 +1,7 @@
 //! Applications have files of requests answered through the Batch API. Most tests are in `tests/python`.
 
 use izar_tests::nodes::Site;
-use izar_tests::waiting::{SOON, until};
+use izar_tests::waiting::until;
 use serde_json::json;
 
 #[test]
@@ -14,7 +14,7 @@ fn batches_wait_for_feature_level_two() {
     let key = site.admin(1).create_key(&[]).unwrap();
     let order = json!({"input_file_id": "file-0", "endpoint": "/v1/completions", "completion_window": "24h"});
     let is_refused = |reason: &str| {
-        until(reason, SOON, || {
+        until(reason, || {
             let answer = site.client(1, Some(&key)).post("/v1/batches", &order)?;
             anyhow::ensure!(answer.text().contains(reason), "{}", answer.text());
             Ok(())

@@ -3,7 +3,7 @@
 use izar_consensus::store::{Opened, Store, Write};
 use izar_state::command::{Command, Origin};
 use izar_tests::nodes::Site;
-use izar_tests::waiting::{SOON, until_true};
+use izar_tests::waiting::until_true;
 use serde_json::Value;
 
 use crate::golden_bytes::commands::batch;
@@ -38,9 +38,7 @@ fn diverge(site: &Site, node: &str) {
 }
 
 fn wait_for_output(site: &Site, command: &[&str], text: &str) {
-    until_true(text, SOON, || {
-        site.admin(1).run(command).stdout.contains(text)
-    });
+    until_true(text, || site.admin(1).run(command).stdout.contains(text));
 }
 
 #[test]
@@ -86,7 +84,7 @@ fn a_reworded_error_keeps_its_released_words_in_the_audit_trail() {
     site.start_controllers();
     let said = site.admin(1).run(&["models", "undeploy", "nothing"]);
     assert!(said.stderr.contains("see izar models list"), "{said:?}");
-    until_true("the record", SOON, || {
+    until_true("the record", || {
         let trail = site.admin(1).run(&["audit", "search", "--json"]).stdout;
         trail.contains(r#""there is no deployment nothing""#)
     });

@@ -4,14 +4,13 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
-use izar_tests::cli::Admin;
 use izar_tests::client::Client;
 use izar_tests::cluster::{Cluster, Options};
 use izar_tests::prerequisites::Download;
 use izar_tests::process;
 use izar_tests::program::Program;
 use izar_tests::python;
-use izar_tests::waiting::{SOON, until};
+use izar_tests::waiting::until;
 use nix::sys::signal::Signal;
 use serde_json::json;
 
@@ -104,7 +103,7 @@ fn under_load(cluster: &Cluster, spared: &str, act: impl FnOnce(&dyn Fn(&str))) 
         }
         let more = |what: &str| {
             let before = answers.load(Relaxed);
-            until(what, SOON, || {
+            until(what, || {
                 anyhow::ensure!(
                     answers.load(Relaxed) > before + 20,
                     "{} answers",
@@ -120,13 +119,6 @@ fn under_load(cluster: &Cluster, spared: &str, act: impl FnOnce(&dyn Fn(&str))) 
     answers.load(Relaxed)
 }
 
-fn leader(admin: &Admin) -> String {
-    admin.status().unwrap()["leader"]
-        .as_str()
-        .expect("somebody leads")
-        .to_owned()
-}
-
 #[test]
 fn no_request_fails_while_controllers_are_drained_and_the_leader_is_stopped() {
     if !Download::Python.is_available() {
@@ -135,8 +127,8 @@ fn no_request_fails_while_controllers_are_drained_and_the_leader_is_stopped() {
     let _machine = izar_tests::shared();
     let cluster = Options::echo(3, 1).start();
     cluster.wait_serving(3, "echo", 1);
-    cluster.deploy_echo("slow", 1, 5, 50);
-    let first = leader(&cluster.admin());
+    cluster.deploy_echo("slow", 1, 5, 10);
+    let first = cluster.admin().wait_leader();
     let admin = |id: &str| {
         cluster
             .admins()
@@ -157,10 +149,12 @@ fn no_request_fails_while_controllers_are_drained_and_the_leader_is_stopped() {
         ready.ca.to_str().unwrap(),
         &ready.key,
     ];
+    let hold = cluster.hold("slow", 5);
     let mut over_http2 = Program::start(python::program(python::interpreter(), OVER_HTTP2, &http2));
     assert_eq!(over_http2.line(), "begun");
     let mut asked = under_load(&cluster, &first, |more| {
         let drained = admin(&first).json(&["drain"]).unwrap();
+        hold.release();
         assert_eq!(
             (drained["draining"].as_bool(), drained["node"].as_str()),
             (Some(true), Some(first.as_str()))
@@ -188,7 +182,7 @@ fn no_request_fails_while_controllers_are_drained_and_the_leader_is_stopped() {
 
     // The new leader is stopped without draining it first.
     let watching = admin(&first);
-    let second = leader(&watching);
+    let second = watching.wait_leader();
     assert_ne!(second, first);
     let term = watching.status().unwrap()["term"].as_u64().unwrap();
     let victim = cluster
@@ -264,9 +258,7 @@ fn a_restarted_controller_serves_the_first_request() {
         let messages = json!([{ "role": "user", "content": "Already?" }]);
         let body = json!({ "model": "echo", "messages": messages, "max_tokens": 3 });
         // Nothing answers until it listens.
-        let said = until("a first answer", SOON, || {
-            own.post("/v1/chat/completions", &body)
-        });
+        let said = until("a first answer", || own.post("/v1/chat/completions", &body));
         assert_eq!(said.status, 200, "{}: {}", victim.id, said.text());
         cluster.wait_successor(&victim);
     }

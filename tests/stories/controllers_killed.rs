@@ -9,7 +9,7 @@ use izar_tests::client::Client;
 use izar_tests::cluster::{Cluster, Options, Process};
 use izar_tests::openai::{self, Reader};
 use izar_tests::process;
-use izar_tests::waiting::{SOON, until, until_true};
+use izar_tests::waiting::{until, until_true};
 use serde_json::json;
 
 const CHAT: &str = "/v1/chat/completions";
@@ -85,7 +85,7 @@ fn ask_many(
         let threads: Vec<_> = (0..THREADS)
             .map(|thread| scope.spawn(run(thread)))
             .collect();
-        until_true("a fifth of the requests", SOON, || {
+        until_true("a fifth of the requests", || {
             answered.load(Ordering::Relaxed) >= THREADS * EACH / 5
         });
         during();
@@ -98,7 +98,7 @@ fn ask_many(
 
 /// Waits until all three controllers list the same turns, each once and closed, and returns them.
 fn agreed(cluster: &Cluster) -> BTreeMap<String, Turn> {
-    until("three controllers to list the same turns", SOON, || {
+    until("three controllers to list the same turns", || {
         let mut lists = Vec::new();
         for (node, admin) in cluster.admins() {
             let turns = admin.turns_by_id()?;
@@ -114,14 +114,6 @@ fn agreed(cluster: &Cluster) -> BTreeMap<String, Turn> {
         );
         Ok(lists.remove(0))
     })
-}
-
-fn leader(cluster: &Cluster) -> String {
-    let status = cluster.admin().status().unwrap();
-    status["leader"]
-        .as_str()
-        .expect("there is a leader")
-        .to_owned()
 }
 
 fn survivors(cluster: &Cluster, victim: &Process) -> Vec<Client> {
@@ -143,12 +135,12 @@ fn requests_through_the_others_succeed_while_any_one_controller_is_killed() {
     let mut leaders_killed = 0;
     for i in 0..3 {
         let victim = cluster.processes("controller").remove(i);
-        leaders_killed += usize::from(leader(&cluster) == victim.id);
+        leaders_killed += usize::from(cluster.admin().wait_leader() == victim.id);
         kill_one(&cluster, &victim, &readers, &mut seen);
     }
     if leaders_killed == 0 {
         // Each kill happened to hit a follower, so the leader is killed separately.
-        let name = leader(&cluster);
+        let name = cluster.admin().wait_leader();
         let victim = cluster
             .processes("controller")
             .into_iter()

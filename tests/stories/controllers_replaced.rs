@@ -11,7 +11,7 @@ use izar_consensus::raft::rebuild::remains;
 use izar_tests::client::Client;
 use izar_tests::logs;
 use izar_tests::nodes::Site;
-use izar_tests::waiting::{SOON, until, until_true};
+use izar_tests::waiting::{until, until_true};
 use serde_json::json;
 
 const CHAT: &str = "/v1/chat/completions";
@@ -40,7 +40,7 @@ fn furnish(site: &mut Site) -> String {
     (1..=3).for_each(|i| site.admin(i).wait_ready("echo", 1));
     let key = site.admin(1).create_key(&["--note", "stays"]).unwrap();
     let clients: Vec<Client> = (1..=3).map(|i| site.client(i, Some(&key))).collect();
-    until_true("the key to be known", SOON, || {
+    until_true("the key to be known", || {
         clients.iter().all(|client| ask(client).is_ok())
     });
     key
@@ -58,10 +58,7 @@ fn ask(client: &Client) -> anyhow::Result<String> {
 }
 
 fn leader(site: &Site, controller: usize) -> usize {
-    let status = site.admin(controller).status().unwrap();
-    status["leader"].as_str().expect("there is a leader")[1..]
-        .parse()
-        .unwrap()
+    site.admin(controller).wait_leader()[1..].parse().unwrap()
 }
 
 /// Kills a controller and deletes its data.
@@ -73,7 +70,7 @@ fn wipe(site: &mut Site, controller: usize) {
 
 /// Waits until all controllers list the same turns, none of them open, and returns their ids.
 fn agreed(site: &Site) -> BTreeSet<String> {
-    until("all controllers to list the same turns", SOON, || {
+    until("all controllers to list the same turns", || {
         let lists: Vec<_> = (1..=3)
             .map(|i| site.admin(i).turns_by_id())
             .collect::<Result<_, _>>()?;
@@ -120,10 +117,10 @@ fn wiping_every_controllers_disk_in_turn_under_load_loses_nothing() {
         for victim in [first, first % 3 + 1, (first + 1) % 3 + 1] {
             wipe(&mut site, victim);
             let before = count();
-            until_true("the others to serve", SOON, || count() > before + 20);
+            until_true("the others to serve", || count() > before + 20);
             back(&mut site, victim);
             let before = count();
-            until_true("requests to be answered afterwards", SOON, || {
+            until_true("requests to be answered afterwards", || {
                 count() > before + 20
             });
         }
@@ -132,7 +129,7 @@ fn wiping_every_controllers_disk_in_turn_under_load_loses_nothing() {
         let other = last % 3 + 1;
         site.kill(&format!("c{other}"));
         let before = count();
-        until_true("the last one to decide with another", SOON, || {
+        until_true("the last one to decide with another", || {
             count() > before + 20
         });
         back(&mut site, other);
@@ -195,18 +192,16 @@ fn a_controller_that_was_down_for_longer_than_the_log_covers_takes_another_ones_
         site.note_backups(absent % 3 + 1, 750);
         let count = || answered.lock().unwrap().len();
         let before = count();
-        until_true("requests to be answered afterwards", SOON, || {
+        until_true("requests to be answered afterwards", || {
             count() > before + 20
         });
         site.start("izar-controller", &node);
         // It restarts by itself, and only then can it answer a linearizable read.
-        until_true("it to take the state", SOON, || {
+        until_true("it to take the state", || {
             site.admin(absent).json(&["tenants", "list"]).is_ok()
         });
         let client = site.client(absent, Some(&key));
-        until_true("it to decide with the others", SOON, || {
-            ask(&client).is_ok()
-        });
+        until_true("it to decide with the others", || ask(&client).is_ok());
     });
     let listed = agreed(&site);
     let answered = answered.into_inner().unwrap();
@@ -220,7 +215,7 @@ fn a_controller_that_was_down_for_longer_than_the_log_covers_takes_another_ones_
     // Now it belongs to every majority.
     site.kill(&format!("c{}", absent % 3 + 1));
     let client = site.client(absent, Some(&key));
-    until_true("it to decide with one other", SOON, || ask(&client).is_ok());
+    until_true("it to decide with one other", || ask(&client).is_ok());
     site.start("izar-controller", &format!("c{}", absent % 3 + 1));
     site.wait_led(absent % 3 + 1);
     agreed(&site);
@@ -254,12 +249,10 @@ fn a_controller_without_data_waits_for_all_others() {
             .iter()
             .any(|line| line.text.contains(waits))
     };
-    until_true("it to say that it waits", SOON, || said(&site));
-    let status = site.admin(1).status().unwrap();
-    assert!(
-        status["leader"].is_null(),
-        "c1 alone decides nothing, and c2 does not help it: {status}"
-    );
+    until_true("it to say that it waits", || said(&site));
+    until_true("c1 to have no leader, because c2 does not help it", || {
+        site.admin(1).status().unwrap()["leader"].is_null()
+    });
     site.stop("c2");
     site.start("izar-controller", "c3");
     site.wait_led(3);
@@ -310,7 +303,7 @@ fn two_controllers_replaced_at_once_do_not_start_a_new_cluster_while_the_third_i
     site.start("izar-controller", "c1");
     site.start("izar-controller", "c2");
     let waits = "c3 does not answer, and may have the group's";
-    until_true("both to say that they wait", SOON, || {
+    until_true("both to say that they wait", || {
         logs::read(&site.logs())
             .iter()
             .filter(|line| line.text.contains(waits))
@@ -320,12 +313,10 @@ fn two_controllers_replaced_at_once_do_not_start_a_new_cluster_while_the_third_i
     // The third one returns with all data, but cannot decide anything alone, and the others do not
     // help it.
     site.start("izar-controller", "c3");
-    until_true("them to see that it has the group's", SOON, || {
+    until_true("them to see that it has the group's", || {
         said(&site, "the group has no leader")
     });
-    let status = until("its admin socket to answer", SOON, || {
-        site.admin(3).status()
-    });
+    let status = until("its admin socket to answer", || site.admin(3).status());
     assert!(status["leader"].is_null(), "{status}");
     let keys = site
         .admin(3)

@@ -12,7 +12,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use izar_tests::nodes::Site;
-use izar_tests::waiting::{SOON, until_true};
+use izar_tests::waiting::until_true;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::json;
@@ -99,7 +99,7 @@ impl Stored {
     fn wait_readable(&self, site: &Site) {
         let client = site.client(1, Some(&self.key));
         for (path, body) in &self.responses {
-            until_true("a stored response", SOON, || {
+            until_true("a stored response", || {
                 let answer = client.get(path).unwrap();
                 assert!(
                     answer.status == 503 || answer.text() == *body,

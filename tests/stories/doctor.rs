@@ -10,7 +10,7 @@ use izar_tests::cli::{self, Output};
 use izar_tests::gpus::Server;
 use izar_tests::nodes::Site;
 use izar_tests::relay::contains;
-use izar_tests::waiting::{SOON, until, until_true};
+use izar_tests::waiting::{until, until_true};
 use serde_json::{Value, json};
 
 use crate::gpu_health::{FAULT, WORSE, wait_state};
@@ -266,7 +266,7 @@ fn the_doctor_checks_an_agents_gpus_on_its_server_and_from_a_controller() {
 
     server.say("gpu1 xid 48");
     wait_state(&site, "a1", 1, "cordoned");
-    until("the doctor on a controller to name both", SOON, || {
+    until("the doctor on a controller to name both", || {
         let (output, said) = doctor(&site);
         let told = |check: &str, verdict: &str, part: &str| {
             let all = said["findings"].as_array().into_iter().flatten();
@@ -290,11 +290,9 @@ fn the_doctor_checks_an_agents_gpus_on_its_server_and_from_a_controller() {
         "{refused}"
     );
     site.stop("a2");
-    until(
-        "the agent that was taken away to be forgotten",
-        SOON,
-        || forget().map(drop),
-    );
+    until("the agent that was taken away to be forgotten", || {
+        forget().map(drop)
+    });
     let (_, said) = doctor(&site);
     assert!(
         !said.to_string().contains("a2"),
@@ -375,7 +373,7 @@ fn the_support_archive_contains_what_is_needed_and_no_secret() {
     let body = json!({ "model": "echo", "messages": [{ "role": "user", "content": canary }], "max_tokens": 8 });
     let client = site.client(1, Some(&key));
     let mut answer = String::new();
-    until_true("an answer", SOON, || {
+    until_true("an answer", || {
         let response = client.post("/v1/chat/completions", &body).unwrap();
         answer = if response.status == 200 {
             response.content()

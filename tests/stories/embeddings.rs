@@ -7,11 +7,8 @@ use izar_tests::cluster::Options;
 use izar_tests::nodes::Site;
 use izar_tests::prerequisites::Download;
 use izar_tests::python;
-use izar_tests::waiting::{self, SOON};
+use izar_tests::waiting::{self, DOWNLOAD_LIMIT};
 use serde_json::{Value, json};
-
-/// The time limit for downloading and loading the small model for embeddings.
-const DOWNLOAD: std::time::Duration = std::time::Duration::from_secs(300);
 
 /// Takes the endpoint, the CA and an API key; prints one JSON object.
 const PROGRAM: &str = r#"
@@ -92,7 +89,7 @@ fn the_real_openai_client_gets_embeddings_in_either_format() {
     assert!(message.contains("check_embedding_ctx_length"), "{out}");
     assert_eq!(out["empty"]["param"], "input[1]", "{out}");
 
-    waiting::until("a record of each request that ran", SOON, || {
+    waiting::until("a record of each request that ran", || {
         let turns = admin.turns_by_id()?;
         let finished = turns.values().filter(|turn| turn.outcome == "finished");
         anyhow::ensure!(turns.len() == 4 && finished.count() == 4, "{turns:?}");
@@ -109,7 +106,7 @@ pub fn a_newcomer_gets_a_model_for_embeddings_beside_the_one_for_chats() {
         .with_embeddings()
         .start();
     let client = cluster.client();
-    let name = waiting::until("a model for embeddings", DOWNLOAD, || {
+    let name = waiting::until_within("a model for embeddings", DOWNLOAD_LIMIT, || {
         let models = client.get("/v1/models")?.json();
         let ids = models["data"].as_array().into_iter().flatten();
         let found = ids
@@ -138,13 +135,13 @@ pub fn a_newcomer_gets_a_model_for_embeddings_beside_the_one_for_chats() {
     assert!(cosine(&vectors[0], &vectors[1]) > 0.5);
     assert!(cosine(&vectors[0], &vectors[2]) < 0.3);
     documents_are_ranked(&client, &name);
-    waiting::until("a model for rankings", DOWNLOAD, || {
+    waiting::until_within("a model for rankings", DOWNLOAD_LIMIT, || {
         anyhow::ensure!(cluster.output().contains("ready, for rankings"));
         Ok(())
     });
     the_cross_encoder_scores_like_sentence_transformers(&client);
     each_model_is_asked_for_what_it_makes(&client, &name);
-    waiting::until("the line that says so", SOON, || {
+    waiting::until("the line that says so", || {
         anyhow::ensure!(cluster.output().contains("ready, for embeddings"));
         Ok(())
     });

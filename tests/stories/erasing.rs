@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use izar_tests::cluster::Options;
-use izar_tests::waiting::{SOON, until_true};
+use izar_tests::waiting::until_true;
 use izar_tests::{binaries, cli};
 use serde_json::json;
 
@@ -12,7 +12,7 @@ const TERMINAL: &str = "
 import os, subprocess, sys
 ours, theirs = os.openpty()
 os.write(ours, sys.argv[1].encode() + bytes([10]))
-subprocess.run(sys.argv[2:], stdin=theirs, stdout=theirs, stderr=theirs, timeout=60)
+subprocess.run(sys.argv[2:], stdin=theirs, stdout=theirs, stderr=theirs, timeout=180)
 os.write(theirs, bytes(1))
 print(b''.join(iter(lambda: os.read(ours, 1), bytes(1))).decode())
 ";
@@ -64,7 +64,7 @@ fn an_erasure_lists_everything_and_asks_at_a_terminal() {
     let body = json!({"model": "echo", "prompt": "Hello", "max_tokens": 2});
     cluster.client().post("/v1/completions", &body).unwrap();
     script("audit hold case --reason case --since 2020-01-01");
-    until_true("audited texts to be listed", SOON, || {
+    until_true("audited texts to be listed", || {
         dry_run().contains("texts of project default (under a legal hold")
     });
     script("audit release case");

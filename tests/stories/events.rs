@@ -8,7 +8,7 @@ use izar_tests::gpus::Server;
 use izar_tests::journal::{Journal, Record};
 use izar_tests::nodes::Site;
 use izar_tests::process;
-use izar_tests::waiting::{SOON, until_true};
+use izar_tests::waiting::until_true;
 use serde_json::{Value, json};
 
 const CHAT: &str = "/v1/chat/completions";
@@ -64,7 +64,7 @@ fn everything_that_needs_an_operator_appears_in_the_journal_with_its_id() {
         "{}",
         page()
     );
-    until_true("the disk to be measured", SOON, || {
+    until_true("the disk to be measured", || {
         ["izar_disk_free_bytes ", "izar_disk_bytes "]
             .iter()
             .all(|name| measured(&page(), name, ""))
@@ -77,7 +77,7 @@ fn everything_that_needs_an_operator_appears_in_the_journal_with_its_id() {
     let server = Server::prepare(&site, "a1", "gpus 2\nuuids", &settings);
     site.start_with_journal(&journal, "izar-agent", "a1", true);
     journal.wait(events::DISK_NEARLY_FULL, has("PATH", "a1-data"));
-    until_true("an agent's machine to be measured", SOON, || {
+    until_true("an agent's machine to be measured", || {
         let names = [
             "certificate_expiry_timestamp_seconds",
             "disk_free_bytes",
@@ -93,7 +93,7 @@ fn everything_that_needs_an_operator_appears_in_the_journal_with_its_id() {
         || site.admin(1).json(&["agents", "list"]).ok()?["agents"][0]["workers"][0]["pid"].as_u64();
     for _ in 0..FAILURES {
         let mut pid = None;
-        until_true("a worker that runs", SOON, || {
+        until_true("a worker that runs", || {
             pid = worker()
                 .and_then(|pid| u32::try_from(pid).ok())
                 .filter(|pid| process::runs(*pid));
@@ -134,7 +134,7 @@ fn a_lost_agent_with_work_and_an_exhausted_memory_budget_appear_in_the_journal()
     site.wait_led(1);
     site.write_agent("a1");
     site.start_with_journal(&journal, "izar-agent", "a1", false);
-    site.admin(1).deploy_echo("slow", 1, 5, 200);
+    site.admin(1).deploy_echo("slow", 1, 5, 5);
     site.admin(1).wait_ready("slow", 1);
     let key = site.admin(1).create_key(&[]).unwrap();
     let client = site.client(1, Some(&key));
@@ -154,6 +154,7 @@ fn a_lost_agent_with_work_and_an_exhausted_memory_budget_appear_in_the_journal()
     let told = journal.wait(events::MEMORY_REFUSED, |_| true);
     assert_eq!(told["LIMIT_MIB"], "64", "{told:?}");
 
+    let _hold = site.hold("slow", 5);
     let mut answer = client
         .stream(CHAT, &body(json!({ "max_tokens": 200, "stream": true })))
         .unwrap();

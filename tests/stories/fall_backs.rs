@@ -1,12 +1,12 @@
 //! A worker that falls back to slower kernels shows in a controller's metrics while it runs.
 
 use izar_tests::nodes::Site;
-use izar_tests::waiting::{SOON, until_true};
+use izar_tests::waiting::until_true;
 
 fn wait_for_count(site: &Site, count: u32) {
     let sample =
         format!(r#"izar_worker_fallbacks{{agent="a1",deployment="echo",worker="echo.0"}} {count}"#);
-    until_true(&sample, SOON, || {
+    until_true(&sample, || {
         site.admin(1).run(&["metrics"]).stdout.contains(&sample)
     });
 }

@@ -11,11 +11,13 @@ use izar_tests::client::Client;
 use izar_tests::gpus::{Server, fault, gpu};
 use izar_tests::nodes::Site;
 use izar_tests::openai;
-use izar_tests::waiting::{SOON, until, until_true};
+use izar_tests::waiting::{until, until_true};
 use serde_json::{Value, json};
 
 const CHAT: &str = "/v1/chat/completions";
 const TOKENS: u64 = 60;
+/// Where answers are held during a fault.
+const HELD_AT: u64 = 5;
 const STREAMS: usize = 6;
 
 /// What agents log when a GPU gets worse.
@@ -48,7 +50,7 @@ fn state(site: &Site, agent: &str, index: u64) -> String {
 }
 
 pub fn wait_state(site: &Site, agent: &str, index: u64, expected: &str) {
-    until(expected, SOON, || {
+    until(expected, || {
         let state = state(site, agent, index);
         ensure!(
             state.starts_with(expected),
@@ -59,7 +61,7 @@ pub fn wait_state(site: &Site, agent: &str, index: u64, expected: &str) {
 }
 
 fn wait_fault(site: &Site, agent: &str, expected: &str) {
-    until(expected, SOON, || {
+    until(expected, || {
         let fault = fault(&site.admin(1), agent)?;
         ensure!(
             fault.contains(expected) && fault.is_empty() == expected.is_empty(),
@@ -86,10 +88,10 @@ pub fn serving(site: &Site) -> Vec<String> {
     serving
 }
 
-/// Runs `during` while answers are streamed, some through the real `openai` packages. Every answer
-/// must be complete and the same as without a fault.
-pub fn while_streams_run(site: &Site, client: &Client, tokens: u64, during: impl FnOnce()) {
-    let expected = client.post(CHAT, &body(tokens, false)).unwrap().content();
+/// Runs `during` while streams are held in the middle, some of them read by the real `openai`
+/// packages. Every answer must be complete and the same as without a fault.
+pub fn while_streams_run(site: &Site, client: &Client, during: impl FnOnce()) {
+    let expected = client.post(CHAT, &body(TOKENS, false)).unwrap().content();
     let (begun, readers) = (
         AtomicUsize::new(0),
         openai::readers(&site.pki().join("ca.pem")),
@@ -98,13 +100,14 @@ pub fn while_streams_run(site: &Site, client: &Client, tokens: u64, during: impl
         let _ = begun.fetch_add(1, Ordering::Relaxed);
     };
     std::thread::scope(|scope| {
+        let hold = site.hold("slow", HELD_AT);
         let answers: Vec<_> = (0..STREAMS)
             .map(|i| {
                 let reader = readers.get(i);
                 scope.spawn(move || match reader {
-                    Some(reader) => reader.read(&[client], &body(tokens, true), begin).text,
+                    Some(reader) => reader.read(&[client], &body(TOKENS, true), begin).text,
                     None => {
-                        let answer = client.stream(CHAT, &body(tokens, true)).unwrap();
+                        let answer = client.stream(CHAT, &body(TOKENS, true)).unwrap();
                         begin();
                         let transcript = answer.transcript().unwrap();
                         assert!(
@@ -116,7 +119,7 @@ pub fn while_streams_run(site: &Site, client: &Client, tokens: u64, during: impl
                 })
             })
             .collect();
-        until_true("every stream to have begun, on both servers", SOON, || {
+        until_true("every stream to have begun, on both servers", || {
             let requests = site.admin(1).json(&["requests", "list"]).unwrap();
             let requests = requests["requests"].as_array().cloned().unwrap_or_default();
             let on = |agent: &str| {
@@ -127,6 +130,7 @@ pub fn while_streams_run(site: &Site, client: &Client, tokens: u64, during: impl
             begun.load(Ordering::Relaxed) == STREAMS && on("a1") && on("a2")
         });
         during();
+        hold.release();
         for answer in answers {
             assert_eq!(
                 answer.join().unwrap(),
@@ -145,7 +149,7 @@ fn two_servers(gpu: &str) -> (Site, [Server; 2], Client) {
     for agent in ["a1", "a2"] {
         wait_state(&site, agent, 1, "healthy");
     }
-    site.admin(1).deploy_echo("slow", 2, 5, 50);
+    site.admin(1).deploy_echo("slow", 2, 5, 10);
     site.admin(1).wait_ready("slow", 2);
     let client = client(&site);
     (site, servers, client)
@@ -156,28 +160,24 @@ fn answers_continue_elsewhere_when_a_gpu_falls_off_the_bus() {
     let _machine = izar_tests::shared();
     let (site, [first, _second], client) = two_servers("");
     let admin = site.admin(1);
-    while_streams_run(&site, &client, TOKENS, || {
+    while_streams_run(&site, &client, || {
         let fell = Instant::now();
         first.say("gpu1 lost\ngpu1 xid 79");
-        until(
-            "the GPU to be seen cordoned and its server empty",
-            SOON,
-            || {
-                let gpu = gpu(&admin, "a1", 1)?;
-                ensure!(
-                    gpu["state"] == "cordoned" && gpu["repair"] == "restart",
-                    "{gpu}"
-                );
-                ensure!(
-                    serving(&site)
-                        .iter()
-                        .all(|worker| worker.ends_with("on a2")),
-                    "{:?}",
-                    serving(&site)
-                );
-                Ok(())
-            },
-        );
+        until("the GPU to be seen cordoned and its server empty", || {
+            let gpu = gpu(&admin, "a1", 1)?;
+            ensure!(
+                gpu["state"] == "cordoned" && gpu["repair"] == "restart",
+                "{gpu}"
+            );
+            ensure!(
+                serving(&site)
+                    .iter()
+                    .all(|worker| worker.ends_with("on a2")),
+                "{:?}",
+                serving(&site)
+            );
+            Ok(())
+        });
         let took = fell.elapsed();
         println!("fenced and seen after {} ms", took.as_millis());
     });
@@ -216,7 +216,7 @@ fn answers_continue_elsewhere_when_a_gpu_falls_off_the_bus() {
         "{}",
         empty.stderr
     );
-    until("the GPU to be held", SOON, || {
+    until("the GPU to be held", || {
         ensure!(gpu(&admin, "a1", 1)?["held"] == true, "not yet");
         Ok(())
     });
@@ -255,11 +255,10 @@ fn answers_continue_elsewhere_when_a_gpu_falls_off_the_bus() {
 fn a_hanging_library_takes_its_server_out_of_service_until_it_responds() {
     let _machine = izar_tests::shared();
     let (site, [first, _second], client) = two_servers("");
-    // Each answer takes twelve seconds, so it still runs when the ten seconds are over.
-    while_streams_run(&site, &client, 240, || {
-        first.say("hang temperature 13s");
+    while_streams_run(&site, &client, || {
+        first.say("hang temperature 600s");
         wait_fault(&site, "a1", "has not answered for 10 s");
-        until("its workers to be away", SOON, || {
+        until("its workers to be away", || {
             ensure!(
                 serving(&site)
                     .iter()
@@ -271,6 +270,7 @@ fn a_hanging_library_takes_its_server_out_of_service_until_it_responds() {
         });
     });
     assert_eq!(client.post(CHAT, &body(2, false)).unwrap().status, 200);
+    first.say("hang temperature 0s");
     wait_fault(&site, "a1", "");
     site.finish(&[FAULT, FENCED]);
 }
@@ -283,7 +283,7 @@ fn a_server_with_missing_gpus_gets_no_work_and_says_why() {
     let server = Server::start(&mut site, "a1", "gpus 2", "expected = 3");
     wait_fault(&site, "a1", "2 of 3 expected GPUs found");
     site.admin(1).deploy_echo("slow", 1, 5, 5);
-    until("the reason to be said", SOON, || {
+    until("the reason to be said", || {
         let listed = site.admin(1).json(&["models", "list"])?;
         let unmet = listed["deployments"][0]["unmet"]
             .as_str()
@@ -357,7 +357,7 @@ fn errors_of_the_gpu_fence_its_workers_but_those_of_programs_do_not() {
 
     for (xid, count) in [(13, 1), (31, 2), (43, 3), (63, 4)] {
         new.say(&format!("gpu0 xid {xid}"));
-        until("the Xid to be counted", SOON, || {
+        until("the Xid to be counted", || {
             let gpu = gpu(&site.admin(1), "a2", 0)?;
             ensure!(gpu["xids"] == count && gpu["state"] == "healthy", "{gpu}");
             Ok(())
@@ -366,7 +366,7 @@ fn errors_of_the_gpu_fence_its_workers_but_those_of_programs_do_not() {
     assert_eq!(serving(&site).len(), 2);
     new.say("gpu0 xid 94");
     wait_state(&site, "a2", 0, "degraded: 3 program errors within an hour");
-    until("the worker's share", SOON, || {
+    until("the worker's share", || {
         let agents = site.admin(1).json(&["agents", "list"])?;
         ensure!(agents["agents"][1]["workers"][0]["share"] == 50, "{agents}");
         Ok(())
@@ -386,7 +386,7 @@ fn errors_of_the_gpu_fence_its_workers_but_those_of_programs_do_not() {
     );
     wait_state(&site, "a1", 1, "cordoned: Xid 119");
     assert!(state(&site, "a1", 0).starts_with("healthy"));
-    until_true("nobody to serve", SOON, || serving(&site).is_empty());
+    until_true("nobody to serve", || serving(&site).is_empty());
     let refused = client(&site).post(CHAT, &body(2, false)).unwrap();
     assert_eq!(refused.status, 503, "{}", refused.text());
     assert!(
@@ -488,7 +488,7 @@ pub fn every_fault_fences_without_any_client_noticing() {
             wait_state(&site, "a1", index, "probation");
         }
         // While the library hangs waiting for events, the kernel log reports the error.
-        first.say("hang wait 60s");
+        first.say("hang wait 600s");
         wait_streams(&site);
         let told = Instant::now();
         first.log("NVRM: Xid (PCI:0000:11:00): 46, pid=7, name=python, GPU stopped processing");
@@ -515,7 +515,7 @@ impl Drop for End<'_> {
 
 /// Waits until the first server has running streams.
 fn wait_streams(site: &Site) {
-    until("streams on the first server", SOON, || {
+    until("streams on the first server", || {
         let requests = site.admin(1).json(&["requests", "list"])?;
         let mut running = requests["requests"].as_array().into_iter().flatten();
         ensure!(
@@ -531,7 +531,7 @@ fn fences(site: &Site, server: &Server, what: &str, state: &str) {
     let told = Instant::now();
     server.say(what);
     is_fenced(site, u64::from(what.starts_with("gpu2")) + 1, state, told);
-    until("it to be held", SOON, || {
+    until("it to be held", || {
         let index = u64::from(what.starts_with("gpu2")) + 1;
         ensure!(gpu(&site.admin(1), "a1", index)?["held"] == true, "not yet");
         Ok(())
@@ -541,7 +541,7 @@ fn fences(site: &Site, server: &Server, what: &str, state: &str) {
 /// Waits until a GPU of the first server has the expected state and no worker serves there, and
 /// prints how long that took.
 fn is_fenced(site: &Site, index: u64, expected: &str, told: Instant) {
-    until(expected, SOON, || {
+    until(expected, || {
         let state = state(site, "a1", index);
         ensure!(state.starts_with(expected), "GPU {index} is {state}");
         ensure!(
@@ -576,7 +576,7 @@ fn what_fences_nothing(site: &Site, server: &Server) {
         ),
     ] {
         server.say(line);
-        until(line, SOON, || {
+        until(line, || {
             let gpu = gpu(&site.admin(1), "a1", index)?;
             let now = self::state(site, "a1", index);
             ensure!(gpu["xids"] == xids && now.starts_with(state), "{gpu}");
@@ -584,7 +584,7 @@ fn what_fences_nothing(site: &Site, server: &Server) {
         });
     }
     // Two more, after the seconds in which another Xid would have explained the first.
-    until("the lone 45 to be an error of a program", SOON, || {
+    until("the lone 45 to be an error of a program", || {
         if gpu(&site.admin(1), "a1", 0)?["xids"] == 1 && begun.elapsed() > ALONE {
             server.say("gpu0 xid 94\ngpu0 xid 31");
         }
@@ -612,14 +612,14 @@ fn restrictions_on_a_gpu_outlive_its_agent() {
     wait_state(&site, "a1", 0, "quarantined: Xid 54");
     wait_state(&site, "a1", 1, "cordoned: Xid 95");
     for index in [0, 1, 3] {
-        until("it to be held", SOON, || {
+        until("it to be held", || {
             ensure!(gpu(&site.admin(1), "a1", index)?["held"] == true, "not yet");
             Ok(())
         });
     }
     site.stop("a1");
     site.start("izar-agent", "a1");
-    until("the agent to be back", SOON, || {
+    until("the agent to be back", || {
         let gpu = gpu(&site.admin(1), "a1", 2)?;
         ensure!(gpu["state"] == "healthy" && gpu["xids"] == 0, "{gpu}");
         Ok(())
@@ -629,7 +629,7 @@ fn restrictions_on_a_gpu_outlive_its_agent() {
     // The necessary repair is remembered as well: a GPU that fell off the bus makes its whole
     // server unusable.
     wait_fault(&site, "a1", "GPU 3 is cordoned: Xid 79");
-    until("what repairs it to be said", SOON, || {
+    until("what repairs it to be said", || {
         let gpu = gpu(&site.admin(1), "a1", 3)?;
         ensure!(gpu["repair"] == "restart", "{gpu}");
         ensure!(gpu["remedy"] == "restart", "its old name: {gpu}");

@@ -8,7 +8,7 @@ use izar_tests::cli::{self, Admin};
 use izar_tests::gpus::{Prober, RepairHelper, Server, gpu};
 use izar_tests::logs;
 use izar_tests::nodes::Site;
-use izar_tests::waiting::{SOON, until, until_true};
+use izar_tests::waiting::{until, until_true};
 
 use crate::gpu_health::{
     ALL, FAULT, FENCED, WORSE, client, serving, wait_state, while_streams_run,
@@ -44,7 +44,7 @@ fn site(controllers: usize, agents: &[&str], guards: &str) -> (Site, Vec<(Server
 
 /// Waits until a controller reports this state for an agent's first GPU.
 fn wait_seen(admin: &Admin, agent: &str, expected: &str) {
-    until(expected, 2 * SOON, || {
+    until(expected, || {
         let gpu = gpu(admin, agent, 0)?;
         ensure!(gpu["state"] == expected, "{gpu}");
         Ok(())
@@ -53,7 +53,7 @@ fn wait_seen(admin: &Admin, agent: &str, expected: &str) {
 
 /// Waits until no repair is open.
 fn wait_ended(admin: &Admin) {
-    until("every order to end", SOON, || {
+    until("every order to end", || {
         let open = admin.json(&["gpus"])?["repairs"].clone();
         ensure!(open.as_array().is_some_and(Vec::is_empty), "{open}");
         Ok(())
@@ -69,12 +69,12 @@ fn a_gpu_is_reset_once_while_its_streams_continue_elsewhere_and_returns_on_proba
     let _machine = izar_tests::shared();
     let (site, servers) = site(3, &["a1", "a2"], ALL);
     let (admin, (server, helper)) = (site.admin(1), &servers[0]);
-    admin.deploy_echo("slow", 2, 5, 50);
+    admin.deploy_echo("slow", 2, 5, 10);
     admin.wait_ready("slow", 2);
     let client = client(&site);
-    while_streams_run(&site, &client, 60, || {
+    while_streams_run(&site, &client, || {
         server.say(SICK);
-        until_true("the reset", SOON, || !helper.actions().is_empty());
+        until_true("the reset", || !helper.actions().is_empty());
     });
     wait_seen(&admin, "a1", "probation");
     wait_ended(&admin);
@@ -87,7 +87,7 @@ fn a_gpu_is_reset_once_while_its_streams_continue_elsewhere_and_returns_on_proba
         "{back}"
     );
     assert_eq!(back["held"], false, "{back}");
-    until("a worker on each server", SOON, || {
+    until("a worker on each server", || {
         let serving = serving(&site);
         ensure!(
             serving.len() == 2 && serving.iter().any(|worker| worker.ends_with("on a1")),
@@ -105,7 +105,7 @@ fn a_gpu_is_reset_once_while_its_streams_continue_elsewhere_and_returns_on_proba
         page.lines()
             .any(|line| line == "izar_gpu_repairs_total{verb=\"reset\",outcome=\"done\"} 1")
     };
-    until_true("the repair to be counted", SOON, || (1..=3).any(done));
+    until_true("the repair to be counted", || (1..=3).any(done));
     site.finish(&[WORSE, FAULT, FENCED, STARTED]);
 }
 
@@ -120,9 +120,7 @@ fn an_order_outlives_its_leader_and_is_carried_out_once() {
     site.admin(1).wait_ready("slow", 2);
     helper.hold();
     server.say(SICK);
-    until_true("the reset to have begun", SOON, || {
-        !helper.actions().is_empty()
-    });
+    until_true("the reset to have begun", || !helper.actions().is_empty());
     let led = site.admin(1).status().unwrap()["leader"]
         .as_str()
         .expect("there is a leader")
@@ -139,7 +137,7 @@ fn an_order_outlives_its_leader_and_is_carried_out_once() {
     site.kill(&led);
     let other = (1..=3).find(|number| format!("c{number}") != led).unwrap();
     let admin = site.admin(other);
-    until("another leader", SOON, || {
+    until("another leader", || {
         let leader = admin.status()?["leader"].clone();
         ensure!(leader.is_string() && leader != led.as_str(), "{leader}");
         Ok(())
@@ -204,7 +202,7 @@ fn a_restarted_agent_does_not_repeat_a_started_repair() {
     helper.hold();
     server.say("gpu1 xid 79");
     // The server ignores the request to restart; the agent dies, as it would in a restart.
-    until_true("the restart to have been asked for", SOON, || {
+    until_true("the restart to have been asked for", || {
         helper.actions().len() == 1
     });
     site.kill("a1");
@@ -213,9 +211,9 @@ fn a_restarted_agent_does_not_repeat_a_started_repair() {
             .json(&["agents", "list"])
             .is_ok_and(|said| said["agents"][0]["connected"] == true)
     };
-    until_true("the agent to be missed", SOON, || !connected());
+    until_true("the agent to be missed", || !connected());
     site.start("izar-agent", "a1");
-    until_true("the next one to be there", SOON, connected);
+    until_true("the next one to be there", connected);
     wait_state(&site, "a1", 1, "cordoned");
     let open = admin.json(&["gpus"]).unwrap()["repairs"].clone();
     assert_eq!(
@@ -224,7 +222,7 @@ fn a_restarted_agent_does_not_repeat_a_started_repair() {
         "the repair helper is still at it: {open}"
     );
     helper.release();
-    until("the order to end without anybody knowing how", SOON, || {
+    until("the order to end without anybody knowing how", || {
         let lines = logs::read(&site.logs());
         let said = |line: &logs::Line| {
             line.text.contains(REPAIR_FAILED) && line.text.contains("outcome=unknown")
@@ -292,9 +290,7 @@ fn after_a_reset_a_gpu_that_computes_wrongly_is_quarantined_and_a_healthy_one_fu
         let line = format!("izar_gpu_repairs_total{{verb=\"{verb}\",outcome=\"{outcome}\"}} 1");
         page().lines().any(|found| found == line)
     };
-    until_true("the repair to be counted", SOON, || {
-        counted("reset", "wrong")
-    });
+    until_true("the repair to be counted", || counted("reset", "wrong"));
     assert_eq!(
         serving(&site),
         [""; 0],
@@ -318,7 +314,7 @@ fn after_a_reset_a_gpu_that_computes_wrongly_is_quarantined_and_a_healthy_one_fu
         agents["agents"][0]["workers"][0]["share"].clone()
     };
     assert_eq!(share(), 25);
-    until("probation to end", 4 * SOON, || {
+    until("probation to end", || {
         let gpu = gpu(&admin, "a1", 0)?;
         ensure!(
             gpu["state"] == "healthy" && gpu["held"] == false && gpu["reason"] == "",
@@ -326,7 +322,7 @@ fn after_a_reset_a_gpu_that_computes_wrongly_is_quarantined_and_a_healthy_one_fu
         );
         Ok(())
     });
-    until("its whole share", SOON, || {
+    until("its whole share", || {
         ensure!(share() == 100, "{}", share());
         Ok(())
     });
@@ -350,7 +346,7 @@ fn a_gpu_that_cannot_be_reset_stays_cordoned_and_says_why() {
     );
     wait_state(&site, "a1", 0, "healthy");
     server.say("gpu0 xid 95");
-    until("the reason", 2 * SOON, || {
+    until("the reason", || {
         let gpu = gpu(&site.admin(1), "a1", 0)?;
         let reason = gpu["reason"].as_str().unwrap_or_default();
         ensure!(

@@ -25,7 +25,7 @@ pub fn an_idle_cluster_uses_almost_no_cpu_time_and_ends_on_ctrl_c() {
 
     // The first period may still contain work from the start, so one of several periods must be
     // quiet.
-    waiting::until("a quiet window", 4 * WATCH, || {
+    waiting::until_within("a quiet window", 4 * WATCH, || {
         let used = watch(&processes.iter().map(|p| (p.id.clone(), p.pid)).collect());
         let busy: Vec<_> = used.iter().filter(|(_, share)| **share > SHARE).collect();
         anyhow::ensure!(busy.is_empty(), "share of a core by process: {busy:?}");

@@ -8,11 +8,12 @@ use izar_tests::prerequisites::Download;
 use izar_tests::{openai, python};
 use serde_json::{Value, json};
 
-/// Takes the endpoint, the CA, an API key and the name of a scenario; prints one JSON object.
+/// Takes the endpoint, the CA, an API key, the name of a scenario and the file of its hold, if it has
+/// one. Prints one JSON object.
 const PROGRAM: &str = r#"
-import json, sys, httpx, openai, ssl
+import json, os, sys, httpx, openai, ssl
 
-endpoint, ca, key, what = sys.argv[1:]
+endpoint, ca, key, what, hold = sys.argv[1:]
 context = ssl.create_default_context(cafile=ca)
 def client(key, max_retries=0, **http):
     return openai.OpenAI(base_url=endpoint + "/v1", api_key=key, max_retries=max_retries, http_client=httpx.Client(verify=context, **http))
@@ -75,6 +76,7 @@ elif what == "429":
     late = {"model": "slow", "messages": question, "extra_headers": {"x-izar-deadline-ms": "200"}}
     out["429"] = raised(lambda: patient.create(**late))
     out["attempts"] = len(attempts)
+    os.remove(hold)
     out["waited"] = ask().choices[0].message.content
     running.close()
 elif what == "503":
@@ -83,12 +85,16 @@ print(json.dumps(out))
 "#;
 
 fn run(client: &Client, site: &Site, key: &str, what: &str) -> Value {
+    let hold = (what == "429").then(|| site.hold("slow", 5));
+    let hold_file = hold
+        .as_ref()
+        .map_or("", |hold| hold.file().to_str().unwrap());
     let endpoint = format!("https://{}", client.address());
     let ca = site.pki().join("ca.pem");
     let output = python::run(
         python::interpreter(),
         PROGRAM,
-        &[&endpoint, ca.to_str().unwrap(), key, what],
+        &[&endpoint, ca.to_str().unwrap(), key, what, hold_file],
     );
     assert!(
         output.success,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use izar_tests::cli::Admin;
 use izar_tests::client::{Client, Response};
 use izar_tests::nodes::Site;
-use izar_tests::waiting::{SOON, until};
+use izar_tests::waiting::until;
 use serde_json::{Value, json};
 
 const CHAT: &str = "/v1/chat/completions";
@@ -69,7 +69,7 @@ fn waiting(client: &Client) -> u32 {
 }
 
 fn wait_for(client: &Client, count: u32) {
-    until("requests to wait", SOON, || {
+    until("requests to wait", || {
         let now = waiting(client);
         anyhow::ensure!(now == count, "{now} wait");
         Ok(())
@@ -91,6 +91,7 @@ pub fn requests_that_cannot_finish_in_time_are_refused_and_abandoned_ones_make_r
     assert_eq!(post(&client, "x-izar-deadline-ms: 20000", 20).status, 200);
 
     // Two long answers take all places, so the next request has to wait.
+    let _hold = site.hold(MODEL, 100);
     let mut running = Vec::new();
     for _ in 0..2 {
         let mut stream = client.stream(CHAT, &streamed(1500)).unwrap();
@@ -161,7 +162,7 @@ fn bad_headers_are_refused_by_name(client: &Client) {
 }
 
 fn recorded_is_what_was_computed(admin: &Admin) {
-    until("every turn to be closed", SOON, || {
+    until("every turn to be closed", || {
         let turns = admin.turns()?;
         anyhow::ensure!(
             turns.iter().all(|turn| turn.outcome != "running"),

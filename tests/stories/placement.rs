@@ -10,7 +10,7 @@ use izar_tests::binaries::repository;
 use izar_tests::cli::{Admin, Output};
 use izar_tests::gpus::Server;
 use izar_tests::nodes::Site;
-use izar_tests::waiting::{SOON, until_true};
+use izar_tests::waiting::until_true;
 use serde_json::{Value, json};
 
 use crate::gpu_health::{FENCED, WORSE, client, wait_state};
@@ -44,7 +44,7 @@ fn deployment(admin: &Admin) -> Value {
 fn site_at_level_2(controllers: usize) -> Site {
     let mut site = Site::new(controllers, false);
     site.start_controllers();
-    until_true("level 2", SOON, || {
+    until_true("level 2", || {
         site.admin(1).json(&["level"]).unwrap()["usable"].as_u64() >= Some(2)
     });
     site
@@ -100,7 +100,7 @@ fn four_replicas_use_four_cards_and_one_whose_card_fails_moves_to_a_fifth() {
     assert_eq!(cards, [0, 1, 2, 3]);
 
     server.say("gpu0 xid 95");
-    until_true("the replica to move", SOON, || serving().0 == [1, 2, 3, 4]);
+    until_true("the replica to move", || serving().0 == [1, 2, 3, 4]);
     assert_eq!(serving().1[..3], pids[1..], "the others were not restarted");
     assert!(izar(&admin, "models list").contains("on g1 cuda:4: ready"));
     let answer = client(&site)
@@ -119,7 +119,7 @@ fn no_weights_go_to_a_server_that_cannot_run_them_on_a_gpu() {
     wait_state(&site, "g1", 1, "healthy");
     import_tiny(&site, 256);
     let admin = site.admin(1);
-    until_true("a1 to connect", SOON, || {
+    until_true("a1 to connect", || {
         izar(&admin, "agents list").contains("a1")
     });
 

@@ -9,11 +9,13 @@ use izar_tests::cluster::{Cluster, Options};
 use izar_tests::nodes::Site;
 use izar_tests::openai;
 use izar_tests::process;
-use izar_tests::waiting::{SOON, until, until_true};
+use izar_tests::waiting::{until, until_true};
 use serde_json::{Value, json};
 
 const CHAT: &str = "/v1/chat/completions";
 const TOKENS: u64 = 40;
+/// Where an answer is held.
+const HELD_AT: u64 = 5;
 
 fn body(model: &str, tokens: u64, stream: bool) -> Value {
     let messages = json!([{ "role": "user", "content": "Count with me." }]);
@@ -74,12 +76,12 @@ fn under_load(cluster: &Cluster, during: impl FnOnce()) -> usize {
             })
             .collect();
         let before = answered.load(Ordering::Relaxed);
-        until_true("requests to be answered", SOON, || {
+        until_true("requests to be answered", || {
             answered.load(Ordering::Relaxed) > before + 4
         });
         during();
         let after = answered.load(Ordering::Relaxed);
-        until_true("requests to be answered afterwards", SOON, || {
+        until_true("requests to be answered afterwards", || {
             answered.load(Ordering::Relaxed) > after + 8
         });
         ended.store(true, Ordering::Relaxed);
@@ -115,7 +117,7 @@ fn a_new_revision_takes_over_without_a_failed_request() {
         admin
             .json(&["models", "deploy", "slow", "--replicas", "2"])
             .unwrap();
-        until("the new revision to have taken over", SOON, || {
+        until("the new revision to have taken over", || {
             let deployment = deployment(&cluster, "slow")?;
             let workers = deployment["workers"]
                 .as_array()
@@ -139,7 +141,7 @@ fn a_new_revision_takes_over_without_a_failed_request() {
 fn answers_of_a_drained_agent_continue_elsewhere() {
     let _machine = izar_tests::shared();
     let cluster = Options::echo(1, 2).start();
-    cluster.deploy_echo("slow", 2, 5, 100);
+    cluster.deploy_echo("slow", 2, 5, 10);
     let (client, admin) = (cluster.client(), cluster.admin());
     let ask = |stream| body("slow", 80, stream);
     let expected = client.post(CHAT, &ask(false)).unwrap().content();
@@ -153,6 +155,7 @@ fn answers_of_a_drained_agent_continue_elsewhere() {
         let _ = begun.fetch_add(1, Ordering::Relaxed);
     };
     std::thread::scope(|scope| {
+        let hold = cluster.hold("slow", HELD_AT);
         let read: Vec<_> = readers
             .iter()
             .map(|reader| scope.spawn(|| reader.read(&[&client], &ask(true), begin).text))
@@ -166,13 +169,14 @@ fn answers_of_a_drained_agent_continue_elsewhere() {
                 })
             })
             .collect();
-        until_true("every answer to have begun", SOON, || {
+        until_true("every answer to have begun", || {
             begun.load(Ordering::Relaxed) == 6 + readers.len()
         });
         let drained = admin
             .json(&["agents", "drain", &victim, "--within", "1"])
             .unwrap();
         assert_eq!(drained["planned"], 0, "{drained}");
+        hold.release();
         for answer in answers {
             let transcript = answer.join().unwrap();
             assert!(
@@ -205,7 +209,7 @@ fn answers_of_a_drained_agent_continue_elsewhere() {
     admin
         .json(&["agents", "drain", other, "--no-wait"])
         .unwrap();
-    until("what cannot move to be said", SOON, || {
+    until("what cannot move to be said", || {
         let deployment = self::deployment(&cluster, "slow")?;
         let unmet = deployment["unmet"].as_str().unwrap_or_default();
         ensure!(
@@ -227,7 +231,7 @@ fn answers_of_a_drained_agent_continue_elsewhere() {
     for agent in ["a1", "a2"] {
         admin.json(&["agents", "uncordon", agent]).unwrap();
     }
-    until("the replicas to spread again", SOON, || {
+    until("the replicas to spread again", || {
         let deployment = self::deployment(&cluster, "slow")?;
         let workers = deployment["workers"]
             .as_array()
@@ -255,7 +259,7 @@ fn unmet_deployments_are_shown_and_names_are_checked() {
     admin
         .json(&["models", "deploy", "echo", "--name", "big", "--gpus", "3"])
         .unwrap();
-    until("the reason", SOON, || {
+    until("the reason", || {
         let deployment = deployment(&cluster, "big")?;
         let unmet = deployment["unmet"].as_str().unwrap_or_default();
         ensure!(
@@ -269,7 +273,7 @@ fn unmet_deployments_are_shown_and_names_are_checked() {
             "models", "deploy", "echo", "--name", "big", "--label", "rack=r7",
         ])
         .unwrap();
-    until_true("another reason", SOON, || {
+    until_true("another reason", || {
         deployment(&cluster, "big").is_ok_and(|d| {
             d["unmet"]
                 .as_str()
@@ -364,12 +368,14 @@ fn unmet_deployments_are_shown_and_names_are_checked() {
 fn any_controller_explains_a_request_even_after_it_ended() {
     let _machine = izar_tests::shared();
     let cluster = Options::echo(3, 2).start();
-    cluster.deploy_echo("slow", 2, 5, 50);
+    cluster.deploy_echo("slow", 2, 5, 15);
     let mut admins = cluster.admins();
     let client = cluster.clients().remove(0).1;
+    let hold = cluster.hold("slow", HELD_AT);
     let mut answer = client.stream(CHAT, &body("slow", TOKENS, true)).unwrap();
     let id = answer.header("x-request-id").unwrap().to_owned();
     answer.event().unwrap();
+    admins[0].1.wait_held(1, HELD_AT);
     let running = admins[0].1.json(&["requests", "list"]).unwrap()["requests"][0].clone();
     let worker = running["worker"]
         .as_str()
@@ -381,6 +387,7 @@ fn any_controller_explains_a_request_even_after_it_ended() {
         .find(|w| w.id == worker)
         .expect("its worker runs");
     process::kill_hard(victim.pid);
+    hold.release();
     let transcript = answer.transcript().unwrap();
     assert!(
         transcript.done && transcript.error.is_none(),
@@ -388,7 +395,7 @@ fn any_controller_explains_a_request_even_after_it_ended() {
     );
     // The other controller knows only the request's record, and asks the one that knows more.
     let other = admins.remove(1).1;
-    until("the whole story", SOON, || {
+    until("the whole story", || {
         let story = other.json(&["explain", &id])?;
         ensure!(story["record"]["outcome"] == "finished", "{story}");
         let events = story["stories"][0]["events"]
@@ -472,13 +479,13 @@ fn a_removed_model_leaves_no_file_on_any_controller_or_agent() {
         ])
         .unwrap();
     admin.json(&["models", "deploy", "org/Tiny"]).unwrap();
-    until("the model to be served", SOON, || {
+    until("the model to be served", || {
         let listed = listed()?;
         ensure!(listed["deployments"][0]["ready"] == 1, "{listed}");
         Ok(())
     });
     let wait_for_files = |wanted: usize| {
-        until("the files to come or go", SOON, || {
+        until("the files to come or go", || {
             let files =
                 |node: &str| anyhow::Ok(std::fs::read_dir(site.data(node).join("blobs"))?.count());
             let found = [files("c1")?, files("c2")?, files("c3")?, files("a1")?];
@@ -496,7 +503,7 @@ fn a_removed_model_leaves_no_file_on_any_controller_or_agent() {
         refused.stderr
     );
     admin.json(&["models", "undeploy", "org/Tiny"]).unwrap();
-    until("its last worker to end", SOON, || {
+    until("its last worker to end", || {
         admin.json(&["models", "remove", "org/Tiny"]).map(drop)
     });
     wait_for_files(0);

@@ -1,13 +1,13 @@
 //! nginx and haproxy in front of the controllers, configured as documented.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use izar_tests::cluster::{Cluster, Options};
+use izar_tests::ports::Port;
 use izar_tests::program::Program;
-use izar_tests::waiting::{SOON, until};
+use izar_tests::waiting::until;
 use izar_tests::{binaries, openai};
 use serde_json::{Value, json};
 
@@ -37,12 +37,6 @@ fn fill_in(block: &str, places: &[(&str, String)]) -> String {
     })
 }
 
-/// A port that was free a moment ago.
-fn free_port() -> SocketAddr {
-    let socket = TcpListener::bind("127.0.0.1:0").expect("loopback has a free port");
-    socket.local_addr().expect("a bound socket has an address")
-}
-
 fn controllers(cluster: &Cluster) -> Vec<(&'static str, String)> {
     let addresses = cluster
         .clients()
@@ -60,8 +54,8 @@ fn start(program: &str, options: &[&str], config: &Path) -> Program {
     Program::start(command)
 }
 
-fn nginx(cluster: &Cluster, folder: &Path) -> (SocketAddr, Program) {
-    let (address, api) = (free_port(), cluster.dir().join("api"));
+fn nginx(cluster: &Cluster, folder: &Path, address: SocketAddr) -> Program {
+    let api = cluster.dir().join("api");
     let file = |path: PathBuf| path.to_str().expect("our paths are UTF-8").to_owned();
     let mut places = controllers(cluster);
     places.extend([
@@ -81,24 +75,11 @@ fn nginx(cluster: &Cluster, folder: &Path) -> (SocketAddr, Program) {
     let config = folder.join("nginx.conf");
     let text = fill_in(&block("load-balancing.md", "nginx"), &places);
     std::fs::write(&config, format!("{around}{temporary}{text}}}\n")).expect("the folder is ours");
-    (
-        address,
-        start(
-            "nginx",
-            &[
-                "-e",
-                "stderr",
-                "-p",
-                folder.to_str().expect("our paths are UTF-8"),
-                "-c",
-            ],
-            &config,
-        ),
-    )
+    let prefix = folder.to_str().expect("our paths are UTF-8");
+    start("nginx", &["-e", "stderr", "-p", prefix, "-c"], &config)
 }
 
-fn haproxy(cluster: &Cluster, folder: &Path) -> (SocketAddr, Program) {
-    let address = free_port();
+fn haproxy(cluster: &Cluster, folder: &Path, address: SocketAddr) -> Program {
     let mut places = controllers(cluster);
     // These controllers trust no proxy; `test_proxies.py` has ones that do.
     places.push(("send-proxy-v2 check-send-proxy", String::new()));
@@ -118,7 +99,7 @@ fn haproxy(cluster: &Cluster, folder: &Path) -> (SocketAddr, Program) {
         fill_in(&block("load-balancing.md", "haproxy"), &places),
     )
     .expect("the folder is ours");
-    (address, start("haproxy", &["-db", "-f"], &config))
+    start("haproxy", &["-db", "-f"], &config)
 }
 
 #[test]
@@ -135,7 +116,7 @@ fn the_documented_proxies_forward_streams_immediately_and_avoid_a_drained_contro
     }
     let _machine = izar_tests::shared();
     let cluster = Options::echo(3, 1).start();
-    cluster.deploy_echo("slow", 1, 5, 100);
+    cluster.deploy_echo("slow", 1, 5, 5);
     let messages = json!([{ "role": "user", "content": "Count with me." }]);
     let body = json!({ "model": "slow", "messages": messages, "max_tokens": 12, "stream": true });
     let folder = tempfile::tempdir().expect("a temporary folder can be made");
@@ -147,27 +128,26 @@ fn the_documented_proxies_forward_streams_immediately_and_avoid_a_drained_contro
         .unwrap()
         .text;
 
+    let ports = [Port::reserve(), Port::reserve()];
     let proxies = [
-        nginx(&cluster, folder.path()),
-        haproxy(&cluster, folder.path()),
+        nginx(&cluster, folder.path(), ports[0].address),
+        haproxy(&cluster, folder.path(), ports[1].address),
     ];
-    for (address, _) in &proxies {
-        let client = direct.through(*address);
-        until("the proxy to answer", SOON, || {
+    for port in &ports {
+        let client = direct.through(port.address);
+        until("the proxy to answer", || {
             let ready = client.get("/readyz")?;
             anyhow::ensure!(ready.status == 200, "{}", ready.text());
             Ok(())
         });
+        // A proxy that buffers would keep these events until the answer ends.
+        let hold = cluster.hold("slow", 3);
         let mut answer = client.stream(CHAT, &body).unwrap();
-        let mut came = Vec::new();
-        while let Some(data) = answer.event().unwrap() {
-            came.push((Instant::now(), data));
+        for _ in 0..3 {
+            answer.event().unwrap().expect("the stream goes on");
         }
-        let took = came[came.len() - 1].0 - came[0].0;
-        assert!(
-            took > Duration::from_millis(500),
-            "twelve tokens in a second came in a lump of {took:?}"
-        );
+        hold.release();
+        assert!(answer.transcript().unwrap().done);
         for reader in &readers {
             assert_eq!(reader.read(&[&client], &body, || ()).text, expected);
         }
@@ -191,17 +171,13 @@ fn the_documented_proxies_forward_streams_immediately_and_avoid_a_drained_contro
             .filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok())
             .sum()
     };
-    let through = direct.through(proxies[1].0);
-    until(
-        "haproxy to leave the drained controller alone",
-        SOON,
-        || {
-            let before = asked();
-            (0..6).for_each(|_| assert_eq!(through.get("/v1/models").unwrap().status, 200));
-            anyhow::ensure!(asked() == before, "it still asks {drained}");
-            Ok(())
-        },
-    );
+    let through = direct.through(ports[1].address);
+    until("haproxy to leave the drained controller alone", || {
+        let before = asked();
+        (0..6).for_each(|_| assert_eq!(through.get("/v1/models").unwrap().status, 200));
+        anyhow::ensure!(asked() == before, "it still asks {drained}");
+        Ok(())
+    });
     drop(proxies);
     let _: Value = admin.json(&["undrain"]).unwrap();
     cluster.finish(&[]);

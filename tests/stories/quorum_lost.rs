@@ -5,7 +5,7 @@ use izar_tests::client::Client;
 use izar_tests::cluster::Options;
 use izar_tests::openai;
 use izar_tests::process;
-use izar_tests::waiting::{SOON, until};
+use izar_tests::waiting::until;
 use serde_json::{Value, json};
 
 fn body(stream: bool) -> Value {
@@ -34,7 +34,7 @@ fn an_available_project_is_served_without_a_quorum_and_recorded_later() {
     let key = admin.create_key(&["--project", "desk"]).unwrap();
     let (left, strict) = cluster.clients().remove(0);
     let available = strict.with_key(Some(&key));
-    until("the key to be known", SOON, || {
+    until("the key to be known", || {
         anyhow::ensure!(ask(&available).1 == 200, "not yet");
         Ok(())
     });
@@ -44,7 +44,7 @@ fn an_available_project_is_served_without_a_quorum_and_recorded_later() {
         .filter(|c| c.id != left)
         .collect();
     others.iter().for_each(|other| process::stop(other.pid));
-    until("the quorum to be lost", SOON, || {
+    until("the quorum to be lost", || {
         let status = cluster.admin().status()?;
         anyhow::ensure!(status["leader"].is_null(), "{status}");
         Ok(())
@@ -98,7 +98,7 @@ fn an_available_project_is_served_without_a_quorum_and_recorded_later() {
     cluster.kill_and_wait(&victim);
     others.iter().for_each(|other| process::cont(other.pid));
     cluster.wait_serving(3, "echo", 1);
-    until("every answer to be recorded, once", SOON, || {
+    until("every answer to be recorded, once", || {
         let turns = cluster.admin().turns_by_id()?;
         for id in &answered {
             let outcome = turns.get(id).map(|turn| turn.outcome.as_str());
@@ -107,7 +107,7 @@ fn an_available_project_is_served_without_a_quorum_and_recorded_later() {
         Ok(())
     });
     assert_eq!(ask(&strict).1, 200);
-    until("the notes to be cleared", SOON, || {
+    until("the notes to be cleared", || {
         let mut notes = Vec::new();
         for folder in walk(cluster.dir()) {
             let file = folder.join("provisional.log");

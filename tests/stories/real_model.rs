@@ -5,7 +5,7 @@ use izar_tests::cli;
 use izar_tests::client::Client;
 use izar_tests::cluster::{Cluster, Options};
 use izar_tests::prerequisites::Download;
-use izar_tests::waiting::{self, SOON};
+use izar_tests::waiting;
 use serde_json::{Value, json};
 
 const CHAT: &str = "/v1/chat/completions";
@@ -26,7 +26,7 @@ pub fn the_small_model_knows_the_capital_of_france() {
     }
     let cluster = Options::model("smollm2-135m", 1, 1).start();
     // The ready file appears first.
-    waiting::until("a curl line", SOON, || {
+    waiting::until("a curl line", || {
         let said = cluster.output();
         let endpoint = cluster.ready().endpoint;
         anyhow::ensure!(said.contains("curl") && said.contains(&endpoint), "{said}");

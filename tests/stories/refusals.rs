@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use izar_tests::cli::{self, Admin};
 use izar_tests::client::{Answer, Client, Response};
 use izar_tests::nodes::{self, Site};
-use izar_tests::waiting::{SOON, until, until_true};
+use izar_tests::waiting::{until, until_true};
 use serde_json::{Value, json};
 
 const CHAT: &str = "/v1/chat/completions";
@@ -80,10 +80,9 @@ fn bad_requests_are_refused_by_name() {
     unknown_models_are_404_and_list_what_there_is(&client);
     a_prompt_longer_than_the_context_is_400_with_both_numbers(&client);
     a_large_body_is_413_before_it_is_read(&client);
-    one_request_too_many_waits_and_is_429_only_if_it_cannot(&client, &site.admin(1));
+    one_request_too_many_waits_and_is_429_only_if_it_cannot(&client, &site);
     until(
         "only what was answered to be recorded, and as finished",
-        SOON,
         || {
             let turns = site.admin(1).turns()?;
             anyhow::ensure!(turns.iter().all(|t| t.outcome == "finished"), "{turns:?}");
@@ -119,7 +118,7 @@ fn wrong_keys_are_401(client: &Client, admin: &Admin) {
     let holder = client.with_key(Some(key));
     assert_eq!(holder.post(CHAT, &body).unwrap().status, 200);
     admin.json(&["keys", "revoke", id]).unwrap();
-    until_true("the revoked key to be refused", SOON, || {
+    until_true("the revoked key to be refused", || {
         holder.post(CHAT, &body).unwrap().status == 401
     });
 }
@@ -262,16 +261,19 @@ fn a_large_body_is_413_before_it_is_read(client: &Client) {
     );
 }
 
-fn one_request_too_many_waits_and_is_429_only_if_it_cannot(client: &Client, admin: &Admin) {
-    let key = admin
+fn one_request_too_many_waits_and_is_429_only_if_it_cannot(client: &Client, site: &Site) {
+    let key = site
+        .admin(1)
         .create_key(&["--max-concurrent", "1", "--note", "one at a time"])
         .unwrap();
     let client = client.with_key(Some(&key));
     let body = |stream: bool, tokens: u32| json!({ "model": "slow", "messages": messages("hi"), "max_tokens": tokens, "stream": stream });
+    let hold = site.hold("slow", 5);
     let mut first = client.stream(CHAT, &body(true, 40)).unwrap();
     first.event().unwrap().expect("the first request runs");
     let hurried = client.with_header("x-izar-deadline-ms", "100");
     check_retryable(&hurried.post(CHAT, &body(false, 1)).unwrap(), 429);
+    hold.release();
     let next = client.post(CHAT, &body(false, 1)).unwrap();
     assert_eq!(next.status, 200, "{}", next.text());
     assert!(

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use izar_tests::client::Client;
 use izar_tests::nodes::{self, Site};
 use izar_tests::relay::{Relay, contains};
-use izar_tests::waiting::{SOON, until};
+use izar_tests::waiting::until;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
 use serde_json::json;
@@ -88,7 +88,7 @@ fn prompts_and_keys_never_appear_in_clear_text_on_a_wire_or_disk() {
         );
     }
     for i in 1..=3 {
-        until("every turn to be recorded", SOON, || {
+        until("every turn to be recorded", || {
             let finished = site
                 .admin(i)
                 .turns()?
@@ -284,7 +284,7 @@ fn changing_the_pepper_keeps_keys_streams_and_repeated_requests_valid() {
         (first.header("x-request-id"), &first.body),
         "the same answer"
     );
-    until("the key to move to the new pepper", SOON, || {
+    until("the key to move to the new pepper", || {
         anyhow::ensure!(pepper(&site) == "current", "{}", pepper(&site));
         Ok(())
     });

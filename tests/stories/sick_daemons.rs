@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream;
 use izar_tests::client::{Answer, Client};
 use izar_tests::nodes::Site;
 use izar_tests::process;
-use izar_tests::waiting::{SOON, until, until_true};
+use izar_tests::waiting::{HANG_LIMIT, until, until_true};
 use serde_json::json;
 
 /// Deploys a model, and returns a client that has chatted with it.
@@ -41,7 +41,7 @@ fn a_leader_whose_disk_hangs_hands_over_and_fails_healthz() {
     let mut site = Site::new(3, false);
     site.start_controllers();
     site.start_agent("a1");
-    let sick = until("a leader", SOON, || {
+    let sick = until("a leader", || {
         let leads = |i: &usize| {
             site.admin(*i)
                 .status()
@@ -60,7 +60,7 @@ fn a_leader_whose_disk_hangs_hands_over_and_fails_healthz() {
 
     // The writer was held while it rested, so it has broken no promise. This loop never rests.
     process::wedge(site.pid(&node), "raft");
-    until_true("/healthz to name the loop", SOON, || {
+    until_true("/healthz to name the loop", || {
         let response = probe.get("/healthz").unwrap();
         response.status == 503 && response.text().contains("raft")
     });
@@ -78,7 +78,7 @@ fn daemons_serve_and_stop_while_nothing_reads_their_logs() {
     serve(&site, 1);
     site.stop("a1");
 
-    log.set_read_timeout(Some(SOON)).unwrap();
+    log.set_read_timeout(Some(HANG_LIMIT)).unwrap();
     let mut lines = BufReader::new(log).lines();
     assert!(lines.any(|line| line.unwrap().contains("agent connected")));
     site.finish(&[]);

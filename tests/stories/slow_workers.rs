@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use anyhow::ensure;
 use izar_tests::nodes::Site;
 use izar_tests::openai;
-use izar_tests::waiting::{SOON, until, until_true};
+use izar_tests::waiting::{until, until_true};
 use serde_json::{Value, json};
 
 const CHAT: &str = "/v1/chat/completions";
@@ -71,10 +71,8 @@ pub fn a_worker_far_slower_than_its_peer_is_taken_out_of_service_without_any_err
             .map(|reader| scope.spawn(move || ask(reader)))
             .collect();
         let end = End(&over);
-        until_true("streams on the slow server", SOON, || {
-            running(&site, "a1") > 0
-        });
-        until("the slow worker to be noticed", 2 * SOON, || {
+        until_true("streams on the slow server", || running(&site, "a1") > 0);
+        until("the slow worker to be noticed", || {
             let agents = admin.json(&["agents", "list"])?;
             let worker = &agents["agents"][0]["workers"][0];
             ensure!(
@@ -85,11 +83,11 @@ pub fn a_worker_far_slower_than_its_peer_is_taken_out_of_service_without_any_err
             );
             Ok(())
         });
-        until_true("its streams to have gone on elsewhere", SOON, || {
+        until_true("its streams to have gone on elsewhere", || {
             running(&site, "a1") == 0
         });
         let before = answers.load(Ordering::Relaxed);
-        until("the others to answer all", SOON, || {
+        until("the others to answer all", || {
             assert_eq!(
                 running(&site, "a1"),
                 0,

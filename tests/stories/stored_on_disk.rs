@@ -5,7 +5,7 @@ use izar_common::wire;
 use izar_common::wire::level::NEWEST;
 use izar_state::conversations::{Exchange, Link};
 use izar_tests::nodes::Site;
-use izar_tests::waiting::{SOON, until_true};
+use izar_tests::waiting::until_true;
 use redb::TableDefinition;
 
 use crate::golden_bytes::samples::name;
@@ -63,23 +63,21 @@ fn indexing_and_erasing_resume_after_a_kill_while_the_others_serve() {
     }
     site.start("izar-controller", "c1");
     site.start("izar-controller", "c2");
-    until_true("two to serve", SOON, || erasable(&site, 1) == Some(TURNS));
+    until_true("two to serve", || erasable(&site, 1) == Some(TURNS));
 
     let log = site.logs().join("c3.log");
     let has_logged = |text| std::fs::read_to_string(&log).unwrap().contains(text);
     site.start("izar-controller", "c3");
-    until_true("the first batch", SOON, || {
-        has_logged("indexing the stored data")
-    });
+    until_true("the first batch", || has_logged("indexing the stored data"));
     site.kill("c3");
     site.admin(1).create_key(&[]).unwrap();
     site.start("izar-controller", "c3");
-    until_true("each turn to count once", SOON, || {
+    until_true("each turn to count once", || {
         erasable(&site, 3) == Some(TURNS)
     });
     assert!(has_logged("resuming an interrupted indexing"));
 
-    until_true("the newest level", 3 * SOON, || {
+    until_true("the newest level", || {
         site.admin(1).json(&["level"]).unwrap()["level"] == NEWEST
     });
     site.admin(1)
@@ -96,7 +94,7 @@ fn indexing_and_erasing_resume_after_a_kill_while_the_others_serve() {
     }
     site.start_controllers();
     for controller in 1..=3 {
-        until_true("the removal", 3 * SOON, || is_erased(&site, controller));
+        until_true("the removal", || is_erased(&site, controller));
         assert_eq!(erasable(&site, controller), Some(0));
     }
 }

@@ -12,7 +12,7 @@ use izar_common::wire::agent::{Down, Up};
 use izar_common::wire::handshake::Open;
 use izar_common::wire::{Wire, to_bytes};
 use izar_tests::nodes::{self, Site};
-use izar_tests::waiting::{SOON, until, until_true};
+use izar_tests::waiting::{HANG_LIMIT, until, until_true};
 use izar_tests::{logs, python};
 
 /// Takes an address, a CA and a protocol version; prints what was negotiated, or fails.
@@ -21,7 +21,7 @@ import socket, ssl, sys
 host, port, ca, version = sys.argv[1:]
 context = ssl.create_default_context(cafile=ca)
 context.minimum_version = context.maximum_version = getattr(ssl.TLSVersion, version)
-with socket.create_connection((host, int(port)), timeout=10) as tcp:
+with socket.create_connection((host, int(port)), timeout=180) as tcp:
     with context.wrap_socket(tcp, server_hostname=host) as tls:
         print(tls.version())
 "#;
@@ -61,7 +61,7 @@ fn refused(site: &Site) -> u64 {
 }
 
 fn wait_refused(site: &Site, at_least: u64) {
-    until("refusals to be counted", SOON, || {
+    until("refusals to be counted", || {
         let count = refused(site);
         anyhow::ensure!(count >= at_least, "{count} of {at_least}");
         Ok(())
@@ -124,7 +124,7 @@ fn a_leaked_certificate_is_refused_by_all_controllers_once_it_is_revoked() {
     // Certificates of the same second would not be newer.
     let begins = || dates::validities(&site.pki().join("a1.pem")).unwrap()[0].from_ms;
     let leaked = begins();
-    until_true("a newer certificate", SOON, || {
+    until_true("a newer certificate", || {
         nodes::issue(&site.pki(), "agent", "a1", &site.pki());
         begins() > leaked
     });
@@ -139,10 +139,10 @@ fn a_leaked_certificate_is_refused_by_all_controllers_once_it_is_revoked() {
         Ok(())
     };
     for controller in 1..=3 {
-        until("the agent", SOON, || agent_is(&site, controller, "a1"));
+        until("the agent", || agent_is(&site, controller, "a1"));
     }
     site.start("izar-agent", "thief");
-    until("the thief to pass for the agent", SOON, || {
+    until("the thief to pass for the agent", || {
         agent_is(&site, 1, "thief")
     });
 
@@ -151,7 +151,7 @@ fn a_leaked_certificate_is_refused_by_all_controllers_once_it_is_revoked() {
         .json(&["pki", "revoke", newest.to_str().unwrap()])
         .unwrap();
     let told = || std::fs::read_to_string(site.logs().join("thief.log")).unwrap();
-    until("the thief to be told", SOON, || {
+    until("the thief to be told", || {
         anyhow::ensure!(told().contains("evoked"), "{}", told());
         Ok(())
     });
@@ -160,13 +160,13 @@ fn a_leaked_certificate_is_refused_by_all_controllers_once_it_is_revoked() {
     site.start("izar-controller", "c2");
     site.wait_led(2);
     for controller in 1..=3 {
-        until("the agent itself, and nobody else", SOON, || {
+        until("the agent itself, and nobody else", || {
             agent_is(&site, controller, "a1")
         });
         let before = site.admin(controller).status().unwrap()["refused"]["peers"]
             .as_u64()
             .unwrap();
-        until("the thief to be refused again", SOON, || {
+        until("the thief to be refused again", || {
             let status = site.admin(controller).status()?;
             anyhow::ensure!(
                 status["refused"]["peers"].as_u64() > Some(before),
@@ -175,7 +175,7 @@ fn a_leaked_certificate_is_refused_by_all_controllers_once_it_is_revoked() {
             agent_is(&site, controller, "a1")
         });
     }
-    until("the agent to save the revocation", SOON, || {
+    until("the agent to save the revocation", || {
         let kept = std::fs::read_to_string(site.data("a1").join("revoked.json"))?;
         anyhow::ensure!(kept.contains("\"a1\""), "{kept}");
         Ok(())
@@ -200,9 +200,9 @@ fn node_tls(site: &Site, node: &str) -> NodeTls {
 }
 
 async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(SOON, future)
+    tokio::time::timeout(HANG_LIMIT, future)
         .await
-        .unwrap_or_else(|_| panic!("waited {SOON:?} for {what}"))
+        .unwrap_or_else(|_| panic!("waited {HANG_LIMIT:?} for {what}"))
 }
 
 #[test]

@@ -1,17 +1,18 @@
 //! A controller is killed while it streams. Its clients repeat their requests elsewhere, or send
 //! only the last event's id, and read the rest exactly once.
 
-use izar_tests::cli::Admin;
 use izar_tests::client::{Answer, Client};
 use izar_tests::cluster::Options;
 use izar_tests::openai;
 use izar_tests::prerequisites::Download;
 use izar_tests::process;
-use izar_tests::waiting::{SOON, slowdown, until};
+use izar_tests::waiting::until;
 use serde_json::{Value, json};
 
-/// Enough for seven seconds.
+/// Enough for two seconds, so that some clients resume an answer that still runs.
 const TOKENS: u64 = 140;
+/// Where answers are held until their controller is dead.
+const HELD_AT: u64 = 10;
 
 const CHAT: &str = "/v1/chat/completions";
 
@@ -73,24 +74,6 @@ fn hear(answer: anyhow::Result<Answer>, n: u64, mut heard: Heard) -> Heard {
     heard
 }
 
-/// Waits until a controller has at least this many requests in the middle of their answers.
-fn answering(admin: &Admin, count: usize) {
-    until("the answers to begin", SOON, || {
-        let requests = admin.json(&["requests", "list"])?;
-        let with_text = requests["requests"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter(|r| r["state"] == "answering");
-        let with_text = with_text.count();
-        anyhow::ensure!(
-            with_text >= count,
-            "{with_text} of {count} are being answered"
-        );
-        Ok(())
-    });
-}
-
 #[test]
 fn streams_of_a_killed_controller_continue_on_another_exactly_once() {
     if !Download::Python.is_available() {
@@ -98,8 +81,7 @@ fn streams_of_a_killed_controller_continue_on_another_exactly_once() {
     }
     let _machine = izar_tests::shared();
     let cluster = Options::echo(3, 2).start();
-    // Some streams resume only after the others have ended, and agents keep them for 30 s.
-    cluster.deploy_echo("slow", 2, 50, 50 * u64::from(slowdown().min(2)));
+    cluster.deploy_echo("slow", 2, 5, 15);
     cluster.wait_serving(3, "slow", 2);
     let clients = cluster.clients();
     let victim = cluster
@@ -148,11 +130,10 @@ fn streams_of_a_killed_controller_continue_on_another_exactly_once() {
     ];
     let (broken, chatted, streamed, read): (Vec<(u64, Heard)>, _, _, Vec<_>) =
         std::thread::scope(|scope| {
+            let hold = cluster.hold("slow", HELD_AT);
             let streaming = scope.spawn(|| {
                 izar_tests::python::run(izar_tests::python::interpreter(), PROGRAM, &python)
             });
-            // Python takes a while to start; the others are quick.
-            answering(&admin, 1);
             let chatting = scope.spawn(|| izar_tests::cli::run("izar", &chat));
             let listening: Vec<_> = (0..8)
                 .map(|i| {
@@ -174,8 +155,9 @@ fn streams_of_a_killed_controller_continue_on_another_exactly_once() {
                     })
                 })
                 .collect();
-            answering(&admin, 10 + readers.len());
+            admin.wait_held(10 + readers.len(), HELD_AT);
             process::kill_hard(victim.pid);
+            hold.release();
             let broken = listening
                 .into_iter()
                 .map(|(n, heard)| (n, heard.join().unwrap()))
@@ -211,7 +193,7 @@ fn streams_of_a_killed_controller_continue_on_another_exactly_once() {
             !heard.done && heard.last_id.is_some(),
             "it broke off in the middle: {heard:?}"
         );
-        let whole = until("another controller to go on", SOON, || {
+        let whole = until("another controller to go on", || {
             let before = Heard {
                 last_id: heard.last_id.clone(),
                 texts: heard.texts.clone(),
@@ -227,7 +209,7 @@ fn streams_of_a_killed_controller_continue_on_another_exactly_once() {
         assert_eq!(whole.texts, expected[n as usize - 1].texts, "exactly once");
     }
     cluster.wait_successor(&victim);
-    until("every turn to be closed", SOON, || {
+    until("every turn to be closed", || {
         let turns = cluster.admins()[1].1.turns_by_id()?;
         let ended: Vec<&str> = turns.values().map(|turn| turn.outcome.as_str()).collect();
         anyhow::ensure!(
@@ -243,7 +225,7 @@ fn streams_of_a_killed_controller_continue_on_another_exactly_once() {
 fn the_load_generator_resumes_streams_by_itself_and_every_answer_is_exact() {
     let _machine = izar_tests::shared();
     let cluster = Options::echo(3, 2).start();
-    cluster.deploy_echo("slow", 2, 50, 50 * u64::from(slowdown()));
+    cluster.deploy_echo("slow", 2, 5, 15);
     cluster.wait_serving(3, "slow", 2);
     let victim = cluster.processes("controller").remove(0);
     let ready = cluster.ready();
@@ -278,9 +260,11 @@ fn the_load_generator_resumes_streams_by_itself_and_every_answer_is_exact() {
         "--json",
     ]);
     let report = std::thread::scope(|scope| {
+        let hold = cluster.hold("slow", HELD_AT);
         let running = scope.spawn(|| izar_tests::cli::run("izar", &bench));
-        answering(&cluster.admins()[0].1, 4);
+        cluster.admin().wait_held(4, HELD_AT);
         process::kill_hard(victim.pid);
+        hold.release();
         running.join().unwrap()
     });
     assert!(report.success, "{}", report.stderr);

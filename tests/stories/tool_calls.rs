@@ -290,10 +290,11 @@ fn arguments_continue_exactly_if_the_worker_is_killed_while_it_writes_them() {
     let undisturbed = deltas(&mut client.stream(CHAT, &body).unwrap(), usize::MAX).0;
     assert!(undisturbed.len() > 100, "{undisturbed:?}");
 
+    let victim = cluster.workers("tiny").remove(0);
     let mut answer = client.stream(CHAT, &body).unwrap();
     let (mut read, ids) = deltas(&mut answer, 30);
     let id = answer.last_id.clone().expect("events have ids");
-    process::kill_hard(cluster.workers("tiny").remove(0).pid);
+    process::kill_hard(victim.pid);
     read.extend(deltas(&mut answer, usize::MAX).0);
     assert_eq!(read, undisturbed, "as if nothing had happened");
     let metrics = client.metrics().unwrap();

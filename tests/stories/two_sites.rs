@@ -11,7 +11,7 @@ use izar_common::wire::handshake::Open;
 use izar_config::Config;
 use izar_state::sites::Refusal;
 use izar_tests::cluster::Options;
-use izar_tests::waiting::{SOON, until_true};
+use izar_tests::waiting::until_true;
 use serde_json::json;
 
 use crate::golden_bytes::sites::{shipment, standing};
@@ -55,7 +55,7 @@ fn a_partner_with_a_newer_version_and_a_fast_clock_is_reported_and_stops_nothing
     });
 
     let is_reported = |words: &str| {
-        until_true(words, SOON, || {
+        until_true(words, || {
             cluster
                 .admin()
                 .json(&["sites"])

@@ -8,7 +8,7 @@ use izar_tests::cli;
 use izar_tests::manager::Manager;
 use izar_tests::nodes::{Site, issue, issue_server};
 use izar_tests::process;
-use izar_tests::waiting::{SOON, until, until_true};
+use izar_tests::waiting::{until, until_true};
 use izar_tests::{client, logs};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
@@ -17,6 +17,9 @@ const CHAT: &str = "/v1/chat/completions";
 
 /// The watchdog's limit in stories: longer than the pauses of a busy machine, shorter than a story.
 const WATCHDOG: Duration = Duration::from_secs(12);
+
+/// Where an answer is held.
+const HELD_AT: u64 = 5;
 
 fn body(tokens: u64) -> Value {
     json!({ "model": "slow", "messages": [{ "role": "user", "content": "Go on." }], "max_tokens": tokens, "stream": true })
@@ -51,7 +54,7 @@ fn a_controller_reports_its_state_and_uses_the_socket_it_was_given() {
     site.start_under(&manager, "izar-controller", "c1");
     manager.wait("READY=1");
     let admin = cli::Admin::new(&socket);
-    until("a leader, asked through the given socket", SOON, || {
+    until("a leader, asked through the given socket", || {
         let status = admin.status()?;
         anyhow::ensure!(status["leader"] == "c1", "{status}");
         Ok(())
@@ -79,7 +82,7 @@ fn a_controller_reports_its_state_and_uses_the_socket_it_was_given() {
     // The next process uses the same socket.
     site.start_under(&manager, "izar-controller", "c1");
     manager.wait_count("READY=1", 2);
-    until("a leader again", SOON, || {
+    until("a leader again", || {
         anyhow::ensure!(admin.status()?["leader"] == "c1");
         Ok(())
     });
@@ -117,7 +120,7 @@ fn a_loop_that_hangs_starves_the_watchdog() {
         site.wait_led(1);
         manager.wait_count("WATCHDOG=1", 2);
         process::wedge(site.pid("c1"), thread);
-        until("the record of it", SOON, || {
+        until("the record of it", || {
             let lines = logs::read(&site.logs());
             anyhow::ensure!(
                 lines.iter().any(|line| line.text.contains("a loop hangs")),
@@ -127,7 +130,7 @@ fn a_loop_that_hangs_starves_the_watchdog() {
         });
         // The process still runs and could report that it is alive, but does not do so within the
         // watchdog's limit.
-        until_true("the watchdog to be over", SOON, || {
+        until_true("the watchdog to be over", || {
             manager.silence("WATCHDOG=1") > WATCHDOG
         });
         assert!(
@@ -149,7 +152,7 @@ fn certificates_are_reloaded_while_a_stream_runs() {
     site.write_agent("a1");
     site.start_under(&agent, "izar-agent", "a1");
     agent.wait("READY=1");
-    site.admin(1).deploy_echo("slow", 1, 5, 50);
+    site.admin(1).deploy_echo("slow", 1, 5, 5);
     site.admin(1).wait_ready("slow", 1);
     agent.wait("STATUS=1 of 1 controllers connected; 1 of 1 workers ready");
     let key = site.admin(1).create_key(&[]).unwrap();
@@ -157,13 +160,14 @@ fn certificates_are_reloaded_while_a_stream_runs() {
     let first = shown();
     let (whole, well) = rest(site.client(1, Some(&key)).stream(CHAT, &body(100)).unwrap());
     assert!(well);
+    let hold = site.hold("slow", HELD_AT);
     let running = begun(&site.client(1, Some(&key)), 100);
 
-    // New certificates for the API, the controller and the agent. They are too young to be loaded
+    // New certificates for the controller, the agent and the API. They are too young to be loaded
     // without a reload.
-    issue_server(&site.pki(), "api", &site.pki());
     issue(&site.pki(), "controller", "c1", &site.pki());
     issue(&site.pki(), "agent", "a1", &site.pki());
+    issue_server(&site.pki(), "api", &site.pki());
     assert_eq!(shown(), first, "nobody has asked for it yet");
     for (manager, node) in [(&controller, "c1"), (&agent, "a1")] {
         process::signal(site.pid(node), Signal::SIGHUP).unwrap();
@@ -190,7 +194,7 @@ fn certificates_are_reloaded_while_a_stream_runs() {
     );
     process::signal(site.pid("c1"), Signal::SIGHUP).unwrap();
     controller.wait_count("READY=1", 3);
-    until("the refusal to be logged", SOON, || {
+    until("the refusal to be logged", || {
         let lines = logs::read(&site.logs());
         let told = |line: &logs::Line| {
             line.text.contains("certificates not reloaded") && line.text.contains("api.pem")
@@ -200,6 +204,7 @@ fn certificates_are_reloaded_while_a_stream_runs() {
     });
     assert_eq!(shown(), second, "the old one stays");
 
+    hold.release();
     let (text, well) = rest(running);
     assert!(
         well && whole.ends_with(&text) && !text.is_empty(),
@@ -218,25 +223,28 @@ fn a_stopped_agent_finishes_its_answers_and_accepts_no_more() {
     let mut site = Site::new(1, false);
     site.start_controllers();
     site.write_agent("a1");
+    site.edit_config("a1", "[log]", "[stop]\ndrain_ms = 170000\n\n[log]");
     let manager = Manager::new().with_watchdog(WATCHDOG);
     site.start_under(&manager, "izar-agent", "a1");
     manager.wait("READY=1");
-    site.admin(1).deploy_echo("slow", 1, 5, 50);
+    site.admin(1).deploy_echo("slow", 1, 5, 5);
     site.admin(1).wait_ready("slow", 1);
     let well = manager.count("WATCHDOG=1");
     manager.wait_count("WATCHDOG=1", well + 3);
     let key = site.admin(1).create_key(&[]).unwrap();
     let client = site.client(1, Some(&key));
     let (whole, _) = rest(client.stream(CHAT, &body(60)).unwrap());
+    let hold = site.hold("slow", HELD_AT);
     let running = begun(&client, 60);
     process::signal(site.pid("a1"), Signal::SIGTERM).unwrap();
     manager.wait("STOPPING=1");
-    until("the controller to send it nothing more", SOON, || {
+    until("the controller to send it nothing more", || {
         let ready = site.admin(1).ready_replicas("slow")?;
         anyhow::ensure!(ready == 0, "{ready} replicas are ready");
         Ok(())
     });
     // No other worker could have continued the answer.
+    hold.release();
     let (text, well) = rest(running);
     assert!(
         well && whole.ends_with(&text) && !text.is_empty(),

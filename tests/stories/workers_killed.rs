@@ -6,14 +6,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use izar_tests::client::Client;
 use izar_tests::cluster::{Cluster, Options, Process};
 use izar_tests::far::Far;
+use izar_tests::hold::Hold;
 use izar_tests::openai;
 use izar_tests::prerequisites::Download;
 use izar_tests::process;
-use izar_tests::waiting::{SOON, until, until_true};
+use izar_tests::waiting::{until, until_true};
 use serde_json::{Value, json};
 
 const CHAT: &str = "/v1/chat/completions";
 const TOKENS: u64 = 80;
+/// Where answers are held during a fault. Requests for two tokens get through.
+const HELD_AT: u64 = 5;
 
 /// Number of simultaneous streamed requests, and of others.
 const EACH: usize = 6;
@@ -33,20 +36,21 @@ fn whole(client: &Client, tokens: u64) -> String {
         .to_owned()
 }
 
-/// Deploys a model whose answers take seconds, on a cluster with this many agents.
+/// Deploys the model `slow` on a cluster with this many agents.
 fn slow_model(agents: usize, replicas: usize) -> Cluster {
     let cluster = Options::echo(1, agents).start();
-    cluster.deploy_echo("slow", replicas, 5, 50);
+    cluster.deploy_echo("slow", replicas, 5, 10);
     cluster
 }
 
-/// Starts requests, runs `during` once each of them has tokens, and compares all answers with an
+/// Starts requests, runs `during` while all are held in the middle, and compares all answers with an
 /// undisturbed one. The real `openai` packages read the first streams.
-fn while_requests_run(cluster: &Cluster, during: impl FnOnce()) {
+fn while_requests_run(cluster: &Cluster, during: impl FnOnce(&Hold)) {
     let client = cluster.client();
     let expected = whole(&client, TOKENS);
     let (begun, readers) = (AtomicUsize::new(0), openai::readers(&cluster.ready().ca));
     std::thread::scope(|scope| {
+        let hold = cluster.hold("slow", HELD_AT);
         let mut answers = Vec::new();
         for i in 0..2 * EACH {
             let (client, begun, reader) = (&client, &begun, readers.get(i));
@@ -74,18 +78,12 @@ fn while_requests_run(cluster: &Cluster, during: impl FnOnce()) {
                 }
             }));
         }
-        until("every request to run", SOON, || {
-            let requests = cluster.admin().json(&["requests", "list"]).unwrap();
-            let requests = requests["requests"].as_array().cloned().unwrap_or_default();
-            let with_tokens = requests.iter().filter(|r| r["tokens"] != 0).count();
-            let begun = begun.load(Ordering::Relaxed);
-            anyhow::ensure!(
-                begun == EACH && with_tokens == 2 * EACH,
-                "{begun} streams have begun, and {with_tokens} running requests have tokens"
-            );
-            Ok(())
+        cluster.admin().wait_held(2 * EACH, HELD_AT);
+        until_true("every stream to have begun", || {
+            begun.load(Ordering::Relaxed) == EACH
         });
-        during();
+        during(&hold);
+        hold.release();
         for answer in answers {
             let answer = answer.join().expect("a client was answered well");
             assert_eq!(answer, expected, "as if nothing had happened");
@@ -99,7 +97,7 @@ fn answers_of_a_killed_worker_continue_in_another() {
     let cluster = slow_model(2, 2);
     let victim = cluster.workers("slow").remove(0);
     let client = cluster.client();
-    while_requests_run(&cluster, || {
+    while_requests_run(&cluster, |_| {
         process::kill_hard(victim.pid);
         (0..10).for_each(|_| drop(whole(&client, 2)));
     });
@@ -115,7 +113,7 @@ fn answers_of_the_only_worker_wait_for_its_replacement() {
     let _machine = izar_tests::shared();
     let cluster = slow_model(1, 1);
     let victim = cluster.workers("slow").remove(0);
-    while_requests_run(&cluster, || process::kill_hard(victim.pid));
+    while_requests_run(&cluster, |_| process::kill_hard(victim.pid));
     cluster.wait_successor(&victim);
     every_turn_is_closed(&cluster, 2 * EACH + 1);
     cluster.finish(&["worker failed and will be started again"]);
@@ -126,7 +124,7 @@ fn answers_of_a_stopped_worker_continue_in_another() {
     let _machine = izar_tests::shared();
     let cluster = slow_model(2, 2);
     let victim = cluster.workers("slow").remove(0);
-    while_requests_run(&cluster, || process::stop(victim.pid));
+    while_requests_run(&cluster, |_| process::stop(victim.pid));
     cluster.wait_successor(&victim);
     cluster.finish(&["worker failed and will be started again"]);
 }
@@ -143,13 +141,13 @@ fn answers_on_a_killed_agent_continue_elsewhere() {
         .collect();
     assert!(!orphans.is_empty(), "the agent has workers");
     let client = cluster.client();
-    while_requests_run(&cluster, || {
+    while_requests_run(&cluster, |_| {
         process::kill_hard(victim.pid);
         // Until the agent's death is noticed, requests may be sent there; another agent then serves
         // them.
         (0..10).for_each(|_| drop(whole(&client, 2)));
     });
-    until_true("the dead agent's workers to end", SOON, || {
+    until_true("the dead agent's workers to end", || {
         orphans.iter().all(|worker| !process::runs(worker.pid))
     });
     cluster.wait_successor(&victim);
@@ -164,7 +162,7 @@ fn answers_on_a_stopped_agent_continue_elsewhere_and_it_can_return() {
     let _machine = izar_tests::shared();
     let cluster = slow_model(2, 2);
     let victim = cluster.processes("agent").remove(0);
-    while_requests_run(&cluster, || process::stop(victim.pid));
+    while_requests_run(&cluster, |_| process::stop(victim.pid));
     process::cont(victim.pid);
     cluster.admin().wait_ready("slow", 2);
     cluster.finish(&["agent is given up"]);
@@ -184,7 +182,7 @@ pub fn an_answer_of_a_worker_that_hangs_in_a_step_continues_in_another() {
     let expected = client.stream(CHAT, &body).unwrap().transcript().unwrap();
     let told = std::thread::scope(|scope| {
         let telling = scope.spawn(|| client.stream(CHAT, &body).unwrap().transcript().unwrap());
-        let worker = until("the answer to have some tokens", SOON, || {
+        let worker = until("the answer to have some tokens", || {
             let requests = cluster.admin().json(&["requests", "list"])?;
             let request = &requests["requests"][0];
             // The previous answer may still be in the list while it is being closed.
@@ -224,10 +222,9 @@ fn answers_behind_a_cut_link_continue_elsewhere_and_late_ones_are_ignored() {
     let _machine = izar_tests::shared();
     let cluster = Options::echo(1, 1).start();
     let far = Far::start(&cluster, "far");
-    // An answer takes six seconds, so it is still running long after the link works again.
-    cluster.admin().deploy_echo("slow", 2, 5, 100);
+    cluster.admin().deploy_echo("slow", 2, 5, 10);
     cluster.admin().wait_ready("slow", 2);
-    while_requests_run(&cluster, || {
+    while_requests_run(&cluster, |hold| {
         let requests = cluster.admin().json(&["requests", "list"]).unwrap();
         let there = requests["requests"]
             .as_array()
@@ -237,12 +234,18 @@ fn answers_behind_a_cut_link_continue_elsewhere_and_late_ones_are_ignored() {
             .count();
         assert!(there > 0, "{requests}");
         far.cut();
-        until_true("the agent to be given up", SOON, || {
+        hold.raise(TOKENS / 2);
+        until_true("the agent to be given up", || {
             let page = cluster.client().metrics().unwrap();
             page.lines()
                 .any(|line| line == "izar_agents_given_up_total 1")
         });
         far.heal();
+        until_true("the agent to be back", || {
+            let listed = cluster.admin().json(&["agents", "list"]).unwrap();
+            let mut agents = listed["agents"].as_array().into_iter().flatten();
+            agents.any(|agent| agent["agent"] == "far" && agent["connected"] == true)
+        });
     });
     cluster.admin().wait_ready("slow", 2);
     every_turn_is_closed(&cluster, 2 * EACH + 1);
@@ -251,7 +254,7 @@ fn answers_behind_a_cut_link_continue_elsewhere_and_late_ones_are_ignored() {
 }
 
 fn every_turn_is_closed(cluster: &Cluster, asked: usize) {
-    until("every turn to be closed", SOON, || {
+    until("every turn to be closed", || {
         let turns = cluster.admin().turns_by_id()?;
         let open = turns.values().filter(|t| t.outcome == "running").count();
         anyhow::ensure!(open == 0, "{open} open turns");

@@ -1,7 +1,7 @@
 //! A backup from a damaged controller says what it lacks, and a damaged backup is refused.
 
 use izar_tests::nodes::Site;
-use izar_tests::waiting::{SOON, until_true};
+use izar_tests::waiting::until_true;
 use serde_json::Value;
 
 use super::{Harm, Stored, files, seeded, text};
@@ -90,7 +90,7 @@ fn a_damaged_audit_segment_or_backup_of_a_tenant_is_named() {
     let stored = Stored::on(&mut site);
     // Enough to seal a segment.
     site.note_backups(1, 1_400);
-    until_true("a sealed segment", SOON, || {
+    until_true("a sealed segment", || {
         !files(&site.data("c1").join("audit/sealed"), "").is_empty()
     });
     let (admin, kept, config) = (site.admin(1), site.path("kept"), site.config("c1"));

@@ -4,7 +4,7 @@ use anyhow::ensure;
 use izar_common::blob::hash_file;
 use izar_tests::nodes::Site;
 use izar_tests::tiny;
-use izar_tests::waiting::{SOON, until, until_true};
+use izar_tests::waiting::{until, until_true};
 
 use super::{Harm, Stored, files, seeded, text};
 
@@ -37,7 +37,7 @@ fn the_doctor_names_damaged_files_that_have_no_other_copy() {
             ])
             .stdout
     };
-    until_true("both scrubs to end", SOON, || {
+    until_true("both scrubs to end", || {
         doctor().matches("the last scrub ended").count() == 2
     });
 
@@ -51,7 +51,7 @@ fn the_doctor_names_damaged_files_that_have_no_other_copy() {
     for path in &victims {
         Harm::Flip.apply(path, &mut random);
     }
-    until("the doctor to name them", SOON, || {
+    until("the doctor to name them", || {
         let said = doctor();
         ensure!(
             victims.iter().all(|path| said.contains(text(path))),
@@ -59,7 +59,7 @@ fn the_doctor_names_damaged_files_that_have_no_other_copy() {
         );
         Ok(())
     });
-    until_true("the worker to stop", SOON, || {
+    until_true("the worker to stop", || {
         admin.ready_replicas("tiny").unwrap() == 0
     });
 
@@ -107,7 +107,7 @@ fn a_damaged_audit_segment_is_fetched_from_another_controller() {
     let intact = std::fs::read(&segment).unwrap();
     for harm in Harm::ALL {
         harm.apply(&segment, &mut random);
-        until_true("an intact segment", SOON, || {
+        until_true("an intact segment", || {
             std::fs::read(&segment).is_ok_and(|now| now == intact)
         });
     }

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use izar_tests::nodes::Site;
 use izar_tests::process;
-use izar_tests::waiting::{SOON, until_true};
+use izar_tests::waiting::until_true;
 
 use super::{Harm, Stored, files, seeded, text};
 
@@ -31,7 +31,7 @@ fn a_controller_starts_with_all_its_data_or_names_the_damaged_file() {
     std::fs::create_dir(&volume).unwrap();
     let moving = ["tenants", "set", "default", "--storage", text(&volume)];
     site.admin(1).json(&moving).unwrap();
-    until_true("the texts to move", SOON, || {
+    until_true("the texts to move", || {
         files(&site.data("c1").join("texts"), ".texts").is_empty()
     });
     site.stop("c1");
@@ -91,7 +91,7 @@ fn start_with_each_damaged(site: &mut Site, names: &[&str], check: impl Fn(&Site
             copy(&site.path("intact"), &data);
             harm.apply(&data.join(name), &mut random);
             site.start("izar-controller", "c1");
-            until_true("a start or a refusal", SOON, || {
+            until_true("a start or a refusal", || {
                 !process::runs(site.pid("c1")) || site.admin(1).status().is_ok()
             });
             if process::runs(site.pid("c1")) {

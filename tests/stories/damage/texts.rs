@@ -1,7 +1,7 @@
 //! Damaged conversations come back from another controller.
 
 use izar_tests::nodes::Site;
-use izar_tests::waiting::{SOON, until_true};
+use izar_tests::waiting::until_true;
 
 use super::{Harm, Stored, files, seeded};
 
@@ -24,7 +24,7 @@ fn damaged_texts_are_fetched_from_another_controller() {
     site.admin(1)
         .json(&["tenants", "erase", "default"])
         .unwrap();
-    until_true("the erasure to leave no file", SOON, || {
+    until_true("the erasure to leave no file", || {
         files(&folder, ".texts").is_empty()
     });
     site.finish(&[

@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use izar_common::blob::hash_file;
 use izar_tests::nodes::Site;
-use izar_tests::waiting::{SOON, until, until_true};
+use izar_tests::waiting::{until, until_true};
 use izar_tests::{process, tiny};
 use serde_json::json;
 
@@ -22,7 +22,7 @@ fn a_worker_never_loads_damaged_weights() {
     let client = site.client(1, Some(&key));
     let body = json!({"model": "tiny", "prompt": "Ward 7", "temperature": 0, "max_tokens": 8});
     let answer = || {
-        until("an answer", SOON, || {
+        until("an answer", || {
             let answer = client.post("/v1/completions", &body)?;
             ensure!(answer.status == 200, "{}", answer.text());
             Ok(answer.json()["choices"].clone())
@@ -36,7 +36,7 @@ fn a_worker_never_loads_damaged_weights() {
     let path = |node: &str| site.data(node).join("blobs").join(hash.to_string());
     let is_intact = |node| hash_file(&path(node)).is_ok_and(|(found, _)| found == hash);
     let wait_intact = || {
-        until_true("intact weights on every node", SOON, || {
+        until_true("intact weights on every node", || {
             ["a1", "c1", "c2", "c3"].into_iter().all(is_intact)
         })
     };

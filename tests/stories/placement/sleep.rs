@@ -15,7 +15,7 @@ fn an_idle_model_sleeps_and_a_request_through_any_controller_wakes_it() {
             .unwrap()
     };
     let wait_asleep = || {
-        until_true("the worker to end", SOON, || {
+        until_true("the worker to end", || {
             deployment(&admin)["asleep"] == true && !izar(&admin, "agents list").contains("m.")
         })
     };

@@ -103,7 +103,7 @@ impl Injector<'_> {
         self.record(action, &victims, far, &listed, now);
 
         // If a second fault followed before the first is noticed, there might be no worker left.
-        waiting::until_true("a victim to end", waiting::SOON, || {
+        waiting::until_true("a victim to end", || {
             victims.iter().all(|v| !process::runs(v.pid))
         });
         std::thread::sleep(NOTICED);

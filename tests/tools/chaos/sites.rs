@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use izar_tests::cli::Admin;
 use izar_tests::client::Client;
 use izar_tests::cluster::Cluster;
-use izar_tests::waiting::{SOON, until, until_true};
+use izar_tests::waiting::{until, until_true};
 use rand::prelude::*;
 use serde_json::{Value, json};
 
@@ -103,7 +103,7 @@ impl<'a> Disasters<'a> {
             });
             sleep(pause);
             self.set(json!({"off": NAMES[lost]}));
-            until_true("the site to be gone", SOON, || {
+            until_true("the site to be gone", || {
                 self.cluster.processes("controller").len() == self.controllers.len() / 2
             });
             stop.store(true, Relaxed);
@@ -148,7 +148,7 @@ impl<'a> Disasters<'a> {
         ]);
 
         // The site stays down until every client has been served without it.
-        until_true("the clients to move", SOON, || {
+        until_true("the clients to move", || {
             self.run.tally().answered.values().all(|at| *at > killed)
         });
         self.heal();
@@ -238,11 +238,11 @@ impl<'a> Disasters<'a> {
         self.set(json!({}));
         let begun = Instant::now();
         for (admin, client) in &self.controllers {
-            until("the controller to be ready", SOON, || {
+            until("the controller to be ready", || {
                 ensure!(client.get("/readyz")?.status == 200);
                 Ok(())
             });
-            until("the other site to catch up", SOON, || {
+            until("the other site to catch up", || {
                 let waited_ms = begun.elapsed().as_millis() as u64;
                 let report = &izar(admin, "sites")?["partner"];
                 let is_current = report["outgoing"]["lag_ms"].as_u64() < Some(waited_ms);
@@ -261,7 +261,7 @@ impl<'a> Disasters<'a> {
             self.run.served,
             self.run.arguments.agents as u64,
         );
-        until("the digests to be equal", SOON, || {
+        until("the digests to be equal", || {
             izar(&self.controllers[0].0, "sites compare")
         });
     }

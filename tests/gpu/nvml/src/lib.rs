@@ -34,7 +34,7 @@ const XID_EVENT: c_ulonglong = 8;
 const DOUBLE_BIT_EVENT: c_ulonglong = 2;
 const HW_SLOWDOWN: c_ulonglong = 8;
 
-/// How often the scenario is read while a caller waits for events.
+/// How often the scenario is read while a caller hangs, or waits for events.
 const LOOK: Duration = Duration::from_millis(20);
 
 static CLOCK: Mutex<Option<Clock>> = Mutex::new(None);
@@ -50,13 +50,15 @@ fn now() -> Now {
         .read(&text, Instant::now())
 }
 
-/// Starts a call, and hangs if the scenario says so.
+/// Starts a call, and hangs for as long as the scenario says so.
 fn call(function: &str) -> Now {
-    let now = now();
-    if let Some(time) = now.hangs.get(function).filter(|time| !time.is_zero()) {
-        std::thread::sleep(*time);
+    loop {
+        let now = now();
+        if now.hangs.get(function).is_none_or(|time| time.is_zero()) {
+            return now;
+        }
+        std::thread::sleep(LOOK);
     }
-    now
 }
 
 /// A device's handle is its number plus one, so that no handle is null.

@@ -17,7 +17,7 @@
 //! gpu1 double_bit             another event: an uncorrected memory error
 //! gpu1 events 8               the supported events, as NVML's bits (default 10: Xids and double-bit errors)
 //! wait lost                   waiting for events fails because a GPU is lost; `wait well` ends that
-//! hang temperature 20s        calls of a function hang for this long
+//! hang temperature 20s        calls of a function hang for this long; `hang temperature 0s` ends that
 //! ```
 
 use std::collections::{BTreeMap, HashMap};
