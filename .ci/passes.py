@@ -1,46 +1,91 @@
-#!/usr/bin/env python3
-"""Keeps passes.txt for .ci/run, and chooses the piece whose last pass is oldest.
+#!/usr/bin/env -S python3 -B
+"""Keeps passes.txt for .ci/run, and says which pieces are outdated and whose turn it is.
 
     passes.py show PIECE...                      lists the pieces in the order of their turns
+    passes.py changed PIECE...                   lists the outdated ones, with their cost
+    passes.py outdated PIECE...                  prints only their names
     passes.py choose SECONDS PIECE...            prints the first that fits, if any
     passes.py begin PIECE                        notes the attempt, and prints SOURCES
     passes.py record PIECE SOURCES SECONDS LOG   records a pass, if it says something true about a commit
 
-A pass carries its own time, so ordering needs no history and works in a shallow clone. Attempts are noted outside the
-committed file. They send a piece to the end of the queue, so that one that always fails does not starve the others.
+A pass carries its own time and the tree hash of its inputs, so it needs no history and works in a shallow clone.
+Attempts are noted outside the committed file. They send a piece to the end of the queue, so that one that always fails
+does not starve the others.
 """
 
 import fcntl
 import hashlib
+import math
 import os
 import re
-import subprocess
 import sys
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
+
+from inputs import INPUTS, GitError, Inputs, files_of, git, read_entries, uncommitted_paths
 
 # Relative to the root of the checkout, where .ci/run works.
 PASSES = Path(".ci/passes.txt")
 ATTEMPTS = Path("target/ci/attempts")
 OTHER_FILES = f":(exclude){PASSES}*"
 
-# What a piece is taken to need until it has passed.
-UNKNOWN_DURATION_S = 600
-# These pieces make a build of their own of everything, which a short run has no time for.
+# What a piece is taken to need until it has passed, and until its build has been measured.
+UNKNOWN_TESTS_S = 600
+UNKNOWN_BUILD_S = 300
+# These pieces make an optimized or a cross build of everything.
 RELEASE_BUILDERS = {"install/cargo", "cuda-release", "gpu-servers", "arm"}
-RELEASE_BUILD_S = 3600
+UNKNOWN_RELEASE_BUILD_S = 3600
+# A piece builds Izar if this is among its inputs.
+CARGO_CONFIG = ".cargo/config.toml"
 
 # These variables bring in another build, or change what the tests do.
 OVERRIDES = re.compile(r"IZAR(_.*)?|CARGO_(BUILD_)?TARGET_DIR|PYTEST_ADDOPTS|ACCEPTANCE|FAULTS|FROM_DISK")
 CARGO_FINISHED = re.compile(r"Finished `.+` profile .* in (?:(\d+)m )?([\d.]+)s")
+CARGO_COMPILED_IZAR = re.compile(r"(Compiling|Checking) izar\b")
 
 
 @dataclass
 class Pass:
     commit: str
     time: datetime
-    duration_s: int
+    tree: str
+    tests_s: int
+    # None until a pass has compiled Izar.
+    build_s: int | None
+
+
+@dataclass
+class Turn:
+    """A piece in the queue, and what it is expected to cost."""
+
+    piece: str
+    last: Pass | None
+    builds_izar: bool
+
+    @property
+    def tests_s(self) -> int:
+        return self.last.tests_s if self.last else UNKNOWN_TESTS_S
+
+    @property
+    def build_s(self) -> int:
+        if self.last and self.last.build_s is not None:
+            return self.last.build_s
+        if self.piece in RELEASE_BUILDERS:
+            return UNKNOWN_RELEASE_BUILD_S
+        return UNKNOWN_BUILD_S if self.builds_izar else 0
+
+    @property
+    def needed_s(self) -> int:
+        return self.tests_s + self.build_s
+
+    def __str__(self) -> str:
+        build_is_guessed = self.build_s and not (self.last and self.last.build_s is not None)
+        tests = f"{'' if self.last else '~'}{self.tests_s}"
+        build = f"{'~' if build_is_guessed else ''}{self.build_s}"
+        cost = f"allow {self.needed_s:4} s  (tests {tests:>4}, build {build:>5})"
+        passed = f"passed at {self.last.commit} on {self.last.time:%Y-%m-%d}" if self.last else "no recorded pass"
+        return f"{self.piece:25} {cost}  {passed}"
 
 
 class Unrecordable(Exception):
@@ -50,38 +95,59 @@ class Unrecordable(Exception):
 def main() -> None:
     match sys.argv[1:]:
         case ["show", *pieces]:
-            show(pieces)
+            print(*queue(pieces), sep="\n")
+        case ["changed", *pieces]:
+            show_outdated(pieces)
+        case ["outdated", *pieces]:
+            print(*(turn.piece for turn in outdated(pieces)), sep="\n")
         case ["choose", seconds, *pieces]:
-            fitting = (piece for piece, last in queue(pieces) if needed_s(piece, last) <= int(seconds))
-            print(next(fitting, ""))
+            print(next((turn.piece for turn in queue(pieces) if turn.needed_s <= int(seconds)), ""))
         case ["begin", piece]:
             begin(piece)
         case ["record", piece, sources, seconds, log]:
-            record(piece, sources, max(1, int(seconds) - building_s(Path(log))))
+            record(piece, sources, int(seconds), Path(log).read_text(errors="replace"))
         case _:
             sys.exit(__doc__)
 
 
-def show(pieces: list[str]) -> None:
-    for piece, last in queue(pieces):
-        passed = f"passed at {last.commit} on {last.time:%Y-%m-%d}" if last else "no recorded pass"
-        print(f"{piece:23} allow {needed_s(piece, last):4} s  {passed}")
+def show_outdated(pieces: list[str]) -> None:
+    turns = outdated(pieces)
+    if not turns:
+        print("no piece is outdated")
+        return
+    print(*turns, sep="\n")
+    tests_min = math.ceil(sum(turn.tests_s for turn in turns) / 60)
+    builds_min = math.ceil(sum(turn.build_s for turn in turns) / 60)
+    print(f"\n{len(turns)} of {len(pieces)} pieces are outdated: {tests_min} min of tests, {builds_min} min of builds")
+    print("Times are those of earlier passes, and ~ marks an estimate. Pieces that share a build pay for it only once.")
 
 
-def queue(pieces: list[str]) -> list[tuple[str, Pass | None]]:
+def outdated(pieces: list[str]) -> list[Turn]:
+    turns = queue(pieces)
+    try:
+        files, uncommitted = files_of("HEAD"), uncommitted_paths()
+    except GitError as error:
+        sys.exit(f"cannot tell which pieces are outdated without git: {error}")
+    inputs = Inputs(read_entries(), files.keys() | uncommitted)
+    if unnamed := sorted(inputs.unnamed):
+        print(f"every piece depends on these, which {INPUTS} does not name:", *unnamed[:10], file=sys.stderr)
+
+    def is_current(piece: str, last: Pass | None) -> bool:
+        return not inputs.of(piece) & uncommitted and last is not None and last.tree == inputs.tree_hash(piece, files)
+
+    return [turn for turn in turns if not is_current(turn.piece, turn.last)]
+
+
+def queue(pieces: list[str]) -> list[Turn]:
     passes = read()
+    inputs = Inputs(read_entries(), [CARGO_CONFIG])
 
     def last_turn(piece: str) -> float:
         attempt = attempt_file(piece)
         attempted = attempt.stat().st_mtime if attempt.exists() else 0
         return max(attempted, passes[piece].time.timestamp() if piece in passes else 0)
 
-    return [(piece, passes.get(piece)) for piece in sorted(pieces, key=last_turn)]
-
-
-def needed_s(piece: str, last: Pass | None) -> int:
-    build_s = RELEASE_BUILD_S if piece in RELEASE_BUILDERS else 0
-    return build_s + (last.duration_s if last else UNKNOWN_DURATION_S)
+    return [Turn(piece, passes.get(piece), CARGO_CONFIG in inputs.of(piece)) for piece in sorted(pieces, key=last_turn)]
 
 
 def attempt_file(piece: str) -> Path:
@@ -90,25 +156,35 @@ def attempt_file(piece: str) -> Path:
 
 def begin(piece: str) -> None:
     # A damaged file is reported before the piece runs.
-    read()
+    queue([piece])
     ATTEMPTS.mkdir(parents=True, exist_ok=True)
     attempt_file(piece).touch()
     try:
         print(git("rev-parse", "--short=12", "HEAD").strip(), fingerprint())
-    except Unrecordable as reason:
+    except (Unrecordable, GitError) as reason:
         print(f"{piece}: a pass will not be recorded: {reason}", file=sys.stderr)
 
 
-def record(piece: str, sources: str, duration_s: int) -> None:
+def record(piece: str, sources: str, elapsed_s: int, log: str) -> None:
     commit, _, at_start = sources.partition(" ")
+    build_s = building_s(log)
+    tests_s = max(1, elapsed_s - build_s)
     try:
         if fingerprint() != at_start:
             raise Unrecordable("files changed while it ran")
-    except Unrecordable as reason:
-        print(f"{piece}: passed in {duration_s} s, but is not recorded: {reason}")
+        files = files_of(commit)
+    except (Unrecordable, GitError) as reason:
+        print(f"{piece}: passed in {tests_s} s, but is not recorded: {reason}")
         return
-    write(piece, Pass(commit, datetime.now(UTC), duration_s))
-    print(f"{piece}: passed in {duration_s} s at {commit}; commit {PASSES}")
+
+    tree = Inputs(read_entries(), files).tree_hash(piece, files)
+    new = Pass(commit, datetime.now(UTC), tree, tests_s, build_s)
+    if not CARGO_COMPILED_IZAR.search(log):
+        # Izar was built already, so this run does not show what the build costs after a change.
+        last = read().get(piece)
+        new.build_s = last.build_s if last else None
+    write(piece, new)
+    print(f"{piece}: passed in {tests_s} s at {commit}; commit {PASSES}")
 
 
 def fingerprint() -> str:
@@ -129,16 +205,9 @@ def fingerprint() -> str:
     return digest.hexdigest()
 
 
-def git(*arguments: str) -> str:
-    done = subprocess.run(["git", "--no-optional-locks", *arguments], capture_output=True, text=True)
-    if done.returncode:
-        raise Unrecordable(done.stderr.strip())
-    return done.stdout
-
-
-def building_s(log: Path) -> int:
+def building_s(log: str) -> int:
     """Adds up the times that Cargo reports, because many suites build in the middle of their scripts."""
-    builds = CARGO_FINISHED.findall(log.read_text(errors="replace"))
+    builds = CARGO_FINISHED.findall(log)
     return round(sum(60 * int(minutes or 0) + float(seconds) for minutes, seconds in builds))
 
 
@@ -150,12 +219,14 @@ def read() -> dict[str, Pass]:
         if not line or line.startswith("#"):
             continue
         try:
-            piece, commit, time, seconds = line.split()
-            if not (re.fullmatch("[0-9a-f]+", commit) and seconds.isdigit()):
+            piece, commit, time, tree, tests, build = line.split()
+            if not re.fullmatch(r"[0-9a-f]+ [0-9a-f]+ \d+ (\d+|-)", f"{commit} {tree} {tests} {build}"):
                 raise ValueError
-            passes[piece] = Pass(commit, datetime.fromisoformat(time), int(seconds))
+            build_s = None if build == "-" else int(build)
+            passes[piece] = Pass(commit, datetime.fromisoformat(time), tree, int(tests), build_s)
         except ValueError:
-            sys.exit(f"{PASSES}:{number}: expected a piece, a commit, a time and seconds; delete this line")
+            expected = "a piece, a commit, a time, a tree hash, and seconds of tests and of builds"
+            sys.exit(f"{PASSES}:{number}: expected {expected}; delete this line")
     return passes
 
 
@@ -166,7 +237,8 @@ def write(piece: str, new: Pass) -> None:
         fcntl.flock(folder, fcntl.LOCK_EX)
         lines = [line for line in PASSES.read_text().splitlines() if line.startswith("#")]
         for name, last in sorted((read() | {piece: new}).items()):
-            lines.append(f"{name:23} {last.commit} {last.time:%Y-%m-%dT%H:%M:%SZ} {last.duration_s:5}")
+            seconds = f"{last.tests_s:5} {'-' if last.build_s is None else last.build_s:>5}"
+            lines.append(f"{name:25} {last.commit} {last.time:%Y-%m-%dT%H:%M:%SZ} {last.tree} {seconds}")
         draft = PASSES.with_suffix(".txt.new")
         draft.write_text("\n".join(lines) + "\n")
         draft.replace(PASSES)

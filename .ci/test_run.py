@@ -21,13 +21,24 @@ suite_cuda_release() { step cuda-release; }
 pieces_cut() { echo "${PIECES:-a b}"; }
 suite_cut() { step "cut/$1"; eval "${!1:-}"; }
 """
+INPUTS = """
+@no-piece: .ci .gitignore notes
+@every-piece: .ci/suites.sh
+@cut: source
+cut/a: @cut a
+cut/b: @cut b -b/*.md
+whole: whole
+cuda-release: .cargo
+"""
 
 
-class Runner(unittest.TestCase):
+class Repository(unittest.TestCase):
     def setUp(self):
         self.folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
         shutil.copytree(ROOT / ".ci", self.folder / ".ci")
         (self.folder / ".ci/suites.sh").write_text(SUITES)
+        self.inputs = self.folder / ".ci/inputs.txt"
+        self.inputs.write_text(INPUTS + "".join(f"cut/{name}: @cut\n" for name in "cdef"))
         self.file = self.folder / ".ci/passes.txt"
         self.file.write_text("")
         self.shell("git init; git config user.name Test; git config user.email test@example.com")
@@ -48,9 +59,11 @@ class Runner(unittest.TestCase):
 
     def passed_earlier(self, *passes):
         """As in a shallow clone, the repository does not have the commit."""
-        lines = [f"{piece} 0123456789ab {year}-01-01T00:00:00Z {seconds}\n" for piece, year, seconds in passes]
-        self.file.write_text("".join(lines))
+        line = "{} 0123456789ab {}-01-01T00:00:00Z ba9876543210 {} -\n"
+        self.file.write_text("".join(line.format(*earlier) for earlier in passes))
 
+
+class Runner(Repository):
     def test_the_default_run_and_the_long_form_record_nothing(self):
         self.assertEqual(self.ran(""), ["usual"])
         self.assertEqual(self.ran("--long"), ["usual", "cut/a", "cut/b", "whole", "cuda-release"])
@@ -94,10 +107,16 @@ class Runner(unittest.TestCase):
             list(pool.map(lambda name: self.ran(f"cut/{name}", PIECES=" ".join(names)), names))
         self.assertEqual(self.recorded(), [(f"cut/{name}", self.commit) for name in names])
 
-    def test_a_duration_leaves_out_builds(self):
-        log = "".join(f"    Finished `dev` profile [unoptimized] target(s) in {time}\n" for time in ("2m 05s", "4.90s"))
-        self.shell('.ci/passes.py record whole "$(.ci/passes.py begin whole)" 200 <(echo "$LOG")', LOG=log)
-        self.assertRegex(self.shell(".ci/run --pieces"), f"whole +allow +70 s +passed at {self.commit}")
+    def test_builds_are_recorded_apart_from_tests_and_only_if_izar_was_compiled(self):
+        finished = "    Finished `dev` profile [unoptimized] target(s) in {}\n".format
+        record = '.ci/passes.py record cuda-release "$(.ci/passes.py begin cuda-release)" 200 <(echo "$LOG")'
+        for log, cost in (
+            (finished("1.20s"), r"3799 s +\(tests +199, build +~3600\)"),
+            ("Compiling izar-agent\n" + finished("2m 05s") + finished("4.90s"), r"200 s +\(tests +70, build +130\)"),
+            (finished("1.20s"), r"329 s +\(tests +199, build +130\)"),
+        ):
+            self.shell(record, LOG=log)
+            self.assertRegex(self.shell(".ci/run --pieces"), f"cuda-release +allow +{cost} +passed at {self.commit}")
 
     def test_pieces_without_a_pass_come_first_and_then_the_oldest(self):
         self.passed_earlier(("cut/a", 2002, 5), ("cut/b", 2001, 5))
@@ -120,9 +139,9 @@ class Runner(unittest.TestCase):
         self.assertIn("no piece fits", self.shell(".ci/run --stalest 9", 2))
 
     def test_a_damaged_file_is_reported_before_a_piece_runs(self):
-        for damage in (b"<<<<<<< HEAD\n", b"\xff\xfe", b"whole 0123 2001-01-01T00:00:00Z -5"):
+        for damage in (b"<<<<<<< HEAD\n", b"\xff\xfe", b"whole 0123 2001-01-01T00:00:00Z 4567 -5 -"):
             self.file.write_bytes(damage)
-            for arguments in ("cut", "--stalest 10"):
+            for arguments in ("cut", "--stalest 10", "--changed"):
                 self.assertRegex(self.shell(f".ci/run {arguments}", 1), r"^\.ci/passes.txt:1: .*\n$")
         self.file.unlink()
         self.assertIn("is missing", self.shell(".ci/run cut", 1))
