@@ -12,13 +12,13 @@ from typing import Any
 import outside
 from testbed import CONTROLLERS, ROOT, Testbed
 
-RELEASES = {version: ROOT / "tests/released" / version for version in ("0.1.0", "0.2.0", "0.3.0")}
-# Fields that describe running processes or a single request, not stored data.
-TRANSIENT = {"workers", "ready", "unplaced", "unmet", "here", "bytes_here"}
+RELEASES = {version: ROOT / "tests/released" / version for version in ("0.1.0", "0.2.0", "0.3.0", "0.4.0")}
+# Fields that describe running processes, what they can read now, or a single request, not stored data.
+TRANSIENT = {"workers", "ready", "unplaced", "unmet", "here", "bytes_here", "stored_in_4_bits"}
 # Losses, scores and log probabilities depend a little on the processor and the kernels.
 TOLERANCE = 0.01
-# The echo model's answers to prompts that Izar now writes differently on purpose: a masked number is a label.
-CHANGED_PROMPTS = {"Call 138 0013 8000.": " boy would own form"}
+# The echo model's answers to prompts that Izar writes differently since that release: a masked number is a label.
+CHANGED_PROMPTS = {("0.3.0", "Call 138 0013 8000."): " boy would own form"}
 
 
 @dataclasses.dataclass
@@ -80,8 +80,8 @@ def unpack(testbed: Testbed, version: str) -> Fixture:
         fields[name] = [Query(**query) for query in fields[name]]
     for query in fields["both_sites"]:
         match query.body:
-            case {"messages": [{"content": str(prompt)}]} if prompt in CHANGED_PROMPTS:
-                query.answer["body"]["choices"][0]["message"]["content"] = CHANGED_PROMPTS[prompt]
+            case {"messages": [{"content": str(prompt)}]} if (version, prompt) in CHANGED_PROMPTS:
+                query.answer["body"]["choices"][0]["message"]["content"] = CHANGED_PROMPTS[version, prompt]
     return Fixture(**fields)
 
 

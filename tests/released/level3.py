@@ -10,7 +10,7 @@ from typing import Any
 
 from fixture import Query
 from outside import BLOCKED_NAME
-from recording import KEEP, TESTBED, Recording
+from recording import KEEP, LEVEL, TESTBED, Recording
 from testbed import Testbed
 
 # Longer than the fixture's CA is valid.
@@ -28,7 +28,7 @@ def install_site_b_long_ago(testbed: Testbed) -> None:
     testbed.issue_certificates()
     testbed.start("b-c1")
     testbed.environment = present
-    testbed.until("level 3", lambda: testbed.admin("level", "b-c1")["usable"] >= 3)
+    testbed.until("the level", lambda: testbed.admin("level", "b-c1")["usable"] == LEVEL)
     testbed.until("the date", lambda: testbed.admin("clock", "b-c1")["confirmed"])
     # The other site's copy of a trail does not verify if it begins within the first checkpoint.
     testbed.until("a checkpoint", lambda: testbed.admin("audit search --event checkpoint", "b-c1")["records"])

@@ -14,6 +14,8 @@ providers.cloud = {{ url = "{url}", flavor = "openai", models = ["large"] }}
 # Released answers depend on both.
 BLOCKED_NAME = "Marie Curie"
 HOSTED_ANSWER = "From outside."
+# The provider answers this prompt without its usage.
+WITHOUT_USAGE = "Do not count this."
 
 
 def connect(testbed: Testbed, *controllers: str) -> None:
@@ -32,6 +34,8 @@ class Handler(BaseHTTPRequestHandler):
         if self.path == "/chat/completions":
             choice = {"index": 0, "delta": {"content": HOSTED_ANSWER}, "finish_reason": "stop"}
             chunk = {"choices": [choice], "usage": {"prompt_tokens": 5, "completion_tokens": 3}}
+            if body["messages"][-1]["content"] == WITHOUT_USAGE:
+                del chunk["usage"]
             self.reply("text/event-stream", f"data: {json.dumps(chunk)}\n\ndata: [DONE]\n\n")
         elif any(BLOCKED_NAME in text for text in body["texts"]):
             self.reply("application/json", json.dumps({"action": "BLOCKED", "blocked_reason": "it names a person"}))

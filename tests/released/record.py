@@ -21,11 +21,12 @@ import sys
 from pathlib import Path
 
 import level3
+import level4
 import outside
 import surface
 import tiny_model
 from fixture import Fixture, Query, differences, export_trails, job_events, losses_after, pack
-from recording import KEEP, TESTBED, Recording
+from recording import KEEP, LEVEL, TESTBED, Recording
 from testbed import CONTROLLERS, ROOT, Failure, Testbed, hsm
 
 PACKED = [
@@ -59,6 +60,8 @@ class Recorder(Recording):
         level3.take_back_a_site(self)
         self.add_tenants()
         self.add_models()
+        level4.merge_changes_of_both_sites(self)
+        level4.revert_a_change(self)
         self.add_conversations()
         self.add_documents()
         self.add_adapter()
@@ -72,6 +75,11 @@ class Recorder(Recording):
         level3.add_end_users(self)
         level3.add_document_versions(self)
         level3.erase_a_project(self)
+        level4.add_hosted_models(self)
+        level4.add_withdrawals(self)
+        level4.add_validation(self)
+        level4.release_a_reservation(self)
+        level4.count_refusals(self)
         self.add_refusals()
         self.leave_site_b_behind()
         self.back_up()
@@ -94,7 +102,7 @@ class Recorder(Recording):
         level3.install_site_b_long_ago(testbed)
         testbed.configure("a", partner=None)
         testbed.start(*CONTROLLERS["a"])
-        testbed.until("level 3", lambda: testbed.admin("level")["usable"] >= 3)
+        testbed.until("the level", lambda: testbed.admin("level")["usable"] == LEVEL)
         testbed.izar("audit hold inquiry --reason 'an inquiry' --since 2020-01-01")
         backup = testbed.admin(f"backup --to {TESTBED}/first")["kept_as"]
         testbed.stop(*CONTROLLERS["a"])
@@ -107,7 +115,7 @@ class Recorder(Recording):
         outside.connect(testbed, *CONTROLLERS["a"], *CONTROLLERS["b"])
         testbed.start("a-c1", "a-c2", "a-agent", "b-c1", "b-agent")
         self.settle()
-        testbed.until("level 3 at both sites", lambda: testbed.admin("level")["usable"] >= 3)
+        testbed.until("the level at both sites", lambda: testbed.admin("level")["usable"] == LEVEL)
         testbed.izar("keys separation on")
         self.ids["audit key"] = testbed.izar("audit key").strip()
 

@@ -9,6 +9,8 @@ from testbed import Testbed
 TESTBED = "/proc/self/cwd"
 # The longest time for which a tenant may keep conversations: ten years.
 KEEP = "--context-hours 87600"
+# The feature level of the release that is recorded.
+LEVEL = 4
 
 
 class Recording:

@@ -1,12 +1,16 @@
-"""Finds the commands, flags, settings, routes and metrics that a build offers, by asking its programs.
+"""Finds the commands, flags, settings, routes, schemas and metrics that a build offers, by asking its programs.
 
 Each is one line, which begins with its kind: `command izar dev --model`, `setting izar-agent tls.ca`,
-`api GET /v1/files/{}`, `admin POST /v1/keys`, `metric izar_workers gauge`.
+`api GET /v1/files/{}`, `admin POST /v1/keys`, `schema izar-agent settings Config`, `metric izar_workers gauge`,
+`label izar_workers state=ready`.
 """
 
+import json
 import re
 from collections.abc import Iterator
 
+import httpx
+import labels
 import outside
 from testbed import PROGRAMS, ROOT, Failure, Testbed
 
@@ -19,6 +23,8 @@ API_SOURCES = ("api/src/routes.rs", "api/src/signed.rs", "api/src/signed/chat.rs
 ADMIN_SOURCES = ("admin/src/control/routes.rs",)
 # DeepSeek's paths are rewritten before routing, so no list has them.
 REWRITTEN_PATHS = ("/chat/completions", "/models", "/user/balance", "/beta/completions", "/anthropic/v1/messages")
+# Metrics count each of these under a route of its own.
+UNDOCUMENTED_PATHS = ("/admin/v1/status", "/unknown")
 
 
 def discover() -> set[str]:
@@ -58,15 +64,25 @@ class Build:
         with (testbed.folder / f"{NODE}.toml").open("a") as config:
             # Nothing listens there, but the setting brings its metric.
             config.write(f'cache.redis = "redis://{testbed.address(NODE, "redis")}"\n')
+            config.write(f'guards.absent.url = "http://{testbed.address(NODE, "guard")}"\n')
         outside.connect(testbed, NODE)
+        self.add_a_simulated_gpu()
         testbed.start(NODE, "b-agent")
         testbed.wait_for_quorum(NODE)
         testbed.until("site b to work alone", lambda: testbed.izar("sites declare-lost a", NODE))
         self.key: str = testbed.admin("keys create", NODE)["key"]
+        self.document = testbed.api(self.key, "GET /openapi.json", node=NODE)
+
+    def add_a_simulated_gpu(self) -> None:
+        scenario = self.testbed.folder / "gpus"
+        scenario.write_text("host b-agent\ngpus 1\n")
+        self.testbed.environment["IZAR_FAKE_NVML"] = str(scenario)
+        with (self.testbed.folder / "b-agent.toml").open("a") as config:
+            config.write(f'gpu = {{ nvml = "{PROGRAMS}/libizar_fake_nvml.so", kernel_log = "/dev/null" }}\n')
 
     def listed(self) -> set[str]:
         """The names that the programs list themselves."""
-        names = set(self.metrics())
+        names = {*self.schemas(), *self.metrics()}
         for command in ("izar", *DAEMONS, HIDDEN_COMMAND):
             names.update(self.commands(command))
         for daemon in DAEMONS:
@@ -91,8 +107,7 @@ class Build:
         return False
 
     def documented_paths(self) -> list[str]:
-        paths = self.testbed.api(self.key, "GET /openapi.json", node=NODE)["paths"]
-        return [path for path in paths if not path.startswith("/admin/")]
+        return [path for path in self.document["paths"] if not path.startswith("/admin/")]
 
     def wants(self, prefix: str) -> bool:
         return self.wanted is None or any(name.startswith(prefix) for name in self.wanted)
@@ -127,34 +142,84 @@ class Build:
                     yield from self.settings(daemon, [*parent, key])
                 return
 
+    def schemas(self) -> Iterator[str]:
+        """Generated clients name their types after these."""
+        yield from (f"schema api {name}" for name in self.document["components"]["schemas"])
+        for daemon in DAEMONS:
+            for part, schema in json.loads(self.output(f"{daemon} --print-schemas")).items():
+                names = [schema["title"], *schema["$defs"]] if "$defs" in schema else schema["components"]["schemas"]
+                yield from (f"schema {daemon} {part} {name}" for name in names)
+
     def metrics(self) -> Iterator[str]:
         """A metric with labels appears when it is first counted, so this causes one of everything."""
         testbed = self.testbed
-        (testbed.folder / "words.txt").write_text("[greetings] flag\nhello\n")
+        self.use_a_model()
+        for path in (*self.documented_paths(), *UNDOCUMENTED_PATHS):
+            testbed.request("wrong", f"GET {path}", node=NODE)
+
+        self.page_with("\nizar_gpu_state{")
+        page = testbed.until("used quotas", self.page_with_used_quotas)
+        for metric in re.findall(r"^# TYPE (.*)", page, re.MULTILINE):
+            yield f"metric {metric}"
+        yield from labels.on_page(page)
+        yield from labels.in_source()
+
+    def use_a_model(self) -> None:
+        """Sends requests that pass a route, a guard, a word list and the cache, and some that are refused."""
+        testbed = self.testbed
         testbed.until("level 3", lambda: testbed.admin("level", NODE)["usable"] >= 3)
         for line in (
             "models import --echo --name echo --next-ms 5",
             "models deploy echo --max-replicas 2",
             "routes set chat echo --fallback cloud/large",
-            "guards set default names",
-            "filters set default words.txt",
-            "projects set default --cache repeatable --deadline-ms 300000 --calls-per-day 1000",
+            "guards set default names --answers",
         ):
             testbed.izar(line, NODE)
         testbed.wait_for_models(NODE, self.key, "echo")
 
-        body = {"model": "echo", "prompt": "hello", "max_tokens": 20, "temperature": 0}
-        testbed.api(self.key, "POST /v1/completions", body, NODE)
-        testbed.api(self.key, "POST /v1/completions", body | {"model": "chat", "prompt": "routed"}, NODE)
-        testbed.request("wrong", "POST /v1/completions", body, NODE)
+        # The word list finds something in the prompt, and in its answer.
+        first_word = self.complete().raise_for_status().json()["choices"][0]["text"].split()[0]
+        (testbed.folder / "words.txt").write_text(f"[greetings] flag\nhello\n{first_word}\n")
+        testbed.izar("filters set default words.txt", NODE)
+        testbed.izar("projects set default --cache repeatable --deadline-ms 300000", NODE)
+        self.complete(model="chat", prompt="routed").raise_for_status()
+
+        def has_hit_the_cache() -> bool:
+            self.complete().raise_for_status()
+            return bool(re.search(r"izar_cache_lookups_total.*hit.* [1-9]", testbed.izar("metrics", NODE)))
+
+        testbed.until("an answer from the cache", has_hit_the_cache)
+
         # The first answer has taught the queue that this deadline cannot be met.
         testbed.izar("projects set default --deadline-ms 1", NODE)
-        testbed.request(self.key, "POST /v1/completions", body | {"prompt": "too late"}, NODE)
+        self.complete(prompt="too late")
+        testbed.izar("projects set default --deadline-ms 300000", NODE)
 
+        testbed.izar("guards set default absent", NODE)
+        self.complete(prompt="unguarded")
+        testbed.izar("guards remove default", NODE)
+
+    def page_with_used_quotas(self) -> str | None:
+        """Returns the metrics, or None if a new day has begun meanwhile."""
+        self.testbed.izar("projects set default --calls-per-day 1000 --tokens-per-day 100000", NODE)
+        self.complete(prompt="counted").raise_for_status()
+        self.testbed.izar("projects set default --calls-per-day 1 --tokens-per-day 1", NODE)
         # A turn is counted after its answer has ended.
-        testbed.until("all turns to end", lambda: "\nizar_running_requests 0\n" in testbed.izar("metrics", NODE))
-        for metric in re.findall(r"^# TYPE (.*)", testbed.izar("metrics", NODE), re.MULTILINE):
-            yield f"metric {metric}"
+        page = self.page_with("\nizar_running_requests 0\n")
+        return page if page.count("\nizar_quota_used_ratio{") == 2 else None
+
+    def page_with(self, text: str) -> str:
+        """Returns the metrics, once they have this text."""
+
+        def read() -> str | None:
+            page = self.testbed.izar("metrics", NODE)
+            return page if text in page else None
+
+        return self.testbed.until(f"{text!r} among the metrics", read)
+
+    def complete(self, model: str = "echo", prompt: str = "hello") -> httpx.Response:
+        body = {"model": model, "prompt": prompt, "max_tokens": 20, "temperature": 0}
+        return self.testbed.request(self.key, "POST /v1/completions", body, NODE)
 
     def output(self, line: str) -> str:
         """What a program prints, whether or not it succeeds."""

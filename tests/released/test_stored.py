@@ -264,3 +264,24 @@ class ThirdRestored(Third, Restored):
         for name in ("user's response", "user's background response"):
             response = self.testbed.request(self.keys["support"], f"GET /v1/responses/{self.ids[name]}")
             self.assertEqual(response.status_code, 404, name)
+
+
+class Fourth:
+    VERSION = "0.4.0"
+    MODELS = (*Third.MODELS, "reverted")
+
+
+class FourthFiles(Fourth, Files):
+    pass
+
+
+class FourthRestarted(Fourth, Restarted):
+    pass
+
+
+class FourthUnfinished(Fourth, Unfinished):
+    pass
+
+
+class FourthRestored(Fourth, ThirdRestored):
+    pass

@@ -21,6 +21,12 @@ NEVER_OFFERED = [
     "admin PUT /v1/keys",
     "metric izar_colours gauge",
     "metric izar_workers counter",
+    "label izar_workers state=colourful",
+    "label izar_turns_total outcome=passed_on",
+    "label izar_requests_total route=/v1/colours",
+    "schema api Colour",
+    "schema izar-controller admin Colour",
+    "schema izar-agent settings Colour",
 ]
 
 
