@@ -15,5 +15,8 @@ pub const THIRD: u16 = 3;
 /// Version 0.4.0.
 pub const FOURTH: u16 = 4;
 
+/// Version 0.5.0.
+pub const FIFTH: u16 = 5;
+
 /// The highest level that this program knows.
-pub const NEWEST: u16 = FOURTH;
+pub const NEWEST: u16 = FIFTH;
