@@ -1,4 +1,4 @@
-"""Routes, a hosted model, a guard and end users that the release sets up, and that rolling.py keeps using."""
+"""Routes, a hosted model, a guard, end users and a document that the release sets up, and rolling.py keeps using."""
 
 import json
 from typing import Any
@@ -18,11 +18,11 @@ class Controls:
         self.testbed = testbed
         self.key = key
         self.weight = 1
-        (testbed.folder / "numbers.txt").write_text("[cards] block bank-card\n")
+        (testbed.folder / "numbers.txt").write_text("[cards] block bank-card\n[personal] pseudonymize mobile-number\n")
         for line in (
             "models deploy echo --name stopped --replicas 0 --max-replicas 2",
             "routes set chat echo=1 stopped=1 --fallback echo",
-            "routes set public cloud/large",
+            "routes set public cloud/large=1 stopped=1 --fallback cloud/large",
             "providers allow cloud default",
             "guards set default names",
             "filters set default numbers.txt",
@@ -30,25 +30,39 @@ class Controls:
             testbed.izar(line)
         self.kept = self.respond("regular", "a-c1")
         self.to_erase = self.respond("leaver", "a-c1")
+        self.document = self.add_document()
         testbed.wait_for_partner("a-c1")
+
+    def add_document(self) -> str:
+        """Returns the path of a document in a new knowledge base."""
+        testbed, key = self.testbed, self.key
+        store = "/v1/vector_stores/" + testbed.api(key, "POST /v1/vector_stores", {"model": "echo"})["id"]
+        files = {"file": ("fees.txt", b"A transfer costs two euros.")}
+        file = testbed.api(key, "POST /v1/files", data={"purpose": "assistants"}, files=files)["id"]
+        testbed.api(key, f"POST {store}/files", {"file_id": file})
+        document = f"{store}/files/{file}"
+        testbed.until("the document", lambda: testbed.api(key, f"GET {document}")["status"] == "completed")
+        return document
 
     def check(self, node: str) -> None:
         """A controller obeys the settings that the release has stored, and finds its user's turn."""
         for text in (BLOCKED_NAME, "4111 1111 1111 1111"):
             refusal = self.chat("chat", text, node)
             assert refusal.status_code == 400 and "content_filter" in refusal.text, (node, refusal.text)
-        hosted = self.chat("public", "hello", node)
+        hosted = self.chat("public", "Call 13800138000.", node)
         assert HOSTED_ANSWER in hosted.text, (node, hosted.text)
         exported = json.loads(self.testbed.izar("contexts export default --user regular", node))
         assert exported["messages"][-1]["content"] == self.kept["output"][0]["content"][0]["text"], (node, exported)
 
     def change(self, node: str) -> None:
-        """Changes a route and a guard, and erases the turn that a user stored before the last restart."""
+        """Changes a route, a guard and a document, and erases the turn that a user stored before the last restart."""
         testbed = self.testbed
         erased = f"GET /v1/responses/{self.to_erase['id']}"
         testbed.api(self.key, erased, node=node)
         self.weight += 1
         fails_open = self.weight % 2 == 0
+        is_withdrawn = self.weight % 2 == 0
+        testbed.api(self.key, f"POST {self.document}/{'withdraw' if is_withdrawn else 'reinstate'}", node=node)
         testbed.izar(f"routes weights chat stopped={self.weight}", node)
         testbed.izar(f"guards set trial names {'--fail-open' if fails_open else ''}", node)
         testbed.izar("contexts remove default --user leaver --yes", node)
@@ -61,6 +75,7 @@ class Controls:
             guards = {guard["project"]: guard for guard in testbed.admin("guards list", witness)["guards"]}
             assert guards["trial"]["fails_open"] == fails_open, (witness, guards)
             assert testbed.request(self.key, erased, node=witness).status_code == 404, witness
+            assert testbed.api(self.key, f"GET {self.document}", node=witness)["withdrawn"] == is_withdrawn, witness
         self.to_erase = self.respond("leaver", node)
         testbed.wait_for_partner(node)
 

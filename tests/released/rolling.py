@@ -21,7 +21,7 @@ AGENTS = {"a": ["a-agent", "a-second-agent"], "b": ["b-agent"]}
 ALL_CONTROLLERS = CONTROLLERS["a"] + CONTROLLERS["b"]
 # In the order of upgrade.yml, which is also that of a rollback.
 NODES = CONTROLLERS["a"] + AGENTS["a"] + CONTROLLERS["b"] + AGENTS["b"]
-OLD_LEVEL, NEW_LEVEL = 3, 4
+OLD_LEVEL, NEW_LEVEL = 4, 5
 # Longer than a restarted controller waits for its agents before it agrees to a level.
 SETTLE_S = 13
 
@@ -79,7 +79,6 @@ def upgrade_for_good(sites: "Sites") -> None:
     sites.until("the new level at site a", lambda: sites.admin("level")["level"] == NEW_LEVEL)
     for node in ("b-c1", "b-agent"):
         assert sites.admin("level")["usable"] == OLD_LEVEL
-        sites.assert_refused("keys create --operations documents", "feature level")
         sites.replace(node, PROGRAMS)
     sites.assert_levels_stay(a=NEW_LEVEL, b=OLD_LEVEL)
     sites.izar("level release", "b-c1")

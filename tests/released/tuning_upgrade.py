@@ -2,8 +2,10 @@
 
 import sys
 from pathlib import Path
+from typing import Any
 
-from testbed import PROGRAMS, Failure
+from rolling import NEW_LEVEL
+from testbed import PROGRAMS
 from tuning_site import JOBS, WARDS, TuningSite
 
 # No machine finishes these before the last restart.
@@ -44,27 +46,20 @@ def a_job_that_the_release_has_queued_ends_with_the_same_adapter(site: TuningSit
     assert site.weights(job) == expected
 
 
-def no_old_daemon_skips_a_validation(site: TuningSite, old: Path) -> None:
+def an_old_agent_still_validates_at_the_new_level(site: TuningSite, old: Path) -> None:
     file = site.upload(["The pharmacy has the extension 4711."])
-    try:
-        site.create(WARDS, file)
-        raise AssertionError("a validation file was accepted below level 4")
-    except Failure as refusal:
-        assert "feature level 4" in str(refusal), refusal
+
+    def validation_losses() -> list[Any]:
+        job = site.ended(site.create(WARDS, file))["id"]
+        return [event["data"] for event in site.events(job, "validation loss=")]
+
+    expected = validation_losses()
+    assert len(expected) == 2, expected
     site.izar("level release")
-    site.wait_for_level(4)
+    site.wait_for_level(NEW_LEVEL)
 
     site.launch("a-agent", old)
-    site.ended(site.create(WARDS))
-    job = site.create(WARDS, file)
-    assert "a-agent is too old for a validation file" in site.ended(job, "failed")["error"]["message"]
-    assert not site.events(job, "Step")
-
-    site.launch("a-new-agent")
-    site.izar("models deploy base --replicas 2 --wait")
-    for _ in range(3):
-        job = site.ended(site.create(WARDS, file))["id"]
-        assert site.events(job, "on agent a-new-agent") and len(site.events(job, "validation loss=")) == 2
+    assert validation_losses() == expected
 
 
 if __name__ == "__main__":
@@ -73,7 +68,7 @@ if __name__ == "__main__":
         for story in (
             a_job_goes_on_through_every_mixture_of_versions,
             a_job_that_the_release_has_queued_ends_with_the_same_adapter,
-            no_old_daemon_skips_a_validation,
+            an_old_agent_still_validates_at_the_new_level,
         ):
             print(story.__name__.replace("_", " "), flush=True)
             story(tuning_site, release)

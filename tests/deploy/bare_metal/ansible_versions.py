@@ -83,8 +83,7 @@ def the_servers_are_hardened(proof: Any) -> str:
 
 
 def the_last_release_is_installed(proof: Any) -> str:
-    # From ansible-core 2.19 on, the playbooks of 0.3.0 need this variable.
-    proof.operator.play("site", "-e agent_speaker=c1")
+    proof.operator.play("site")
     deploy(proof)
     return releases.version(proof.tarballs[0])
 
