@@ -9,6 +9,9 @@ use thread_priority::{
     set_thread_priority_and_policy, thread_native_id,
 };
 
+/// With this variable, no thread gives way. Tests set it, because they would starve each other's long work.
+pub const EQUAL_PRIORITY: &str = "IZAR_TEST_EQUAL_PRIORITY";
+
 /// Nice 10 on the library's scale, which runs from 0 (nice 19) to 99 (nice -20).
 const NICE_10: u8 = 22;
 
@@ -24,6 +27,9 @@ pub fn idle() {
 }
 
 fn set(policy: Policy, priority: ThreadPriority) {
+    if std::env::var_os(EQUAL_PRIORITY).is_some() {
+        return;
+    }
     let policy = ThreadSchedulePolicy::Normal(policy);
     // A sandbox may forbid it, or the process may be nicer already. No result depends on it.
     if let Err(error) = set_thread_priority_and_policy(thread_native_id(), priority, policy) {

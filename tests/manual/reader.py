@@ -42,6 +42,8 @@ SHOWS_FAILURE = re.compile(r"(?m)^(izar[\w-]*: (?!warning|note)|FAILURE |the obj
 # Which of a worker's states `deploy --wait` sees depends on timing.
 PROGRESS = re.compile(r"(?m)(^\S+\.\d+ on \w+: .*\n)+")
 SYSTEM_PATH = r"(?<![\w./])/(?:etc|srv|var|opt)/"
+# Variables that a new reader would not have.
+SETTINGS = re.compile(r"IZAR_(?!TEST_)|AWS_")
 SECRET = "sk-izar-…"
 CHAT = "izar chat --max-tokens 4 --once Hello"
 LAST_REQUEST = "izar --json audit search --event turn_opened | jq -er '.records[0].request'"
@@ -61,7 +63,7 @@ class Reader(unittest.TestCase):
         (self.folder / "docs").symlink_to(ROOT / "docs")
         # As at a terminal, where curl shows no progress.
         self.save(".curlrc", "no-progress-meter")
-        self.variables = {name: value for name, value in os.environ.items() if not name.startswith(("IZAR_", "AWS_"))}
+        self.variables = {name: value for name, value in os.environ.items() if not SETTINGS.match(name)}
         self.variables.setdefault("XDG_CACHE_HOME", str(Path.home() / ".cache"))
         self.variables |= dict.fromkeys(("HOME", "PWD", "XDG_RUNTIME_DIR"), str(self.folder))
         self.variables |= {

@@ -28,9 +28,6 @@ def until(condition, seconds=HANG_LIMIT_S):
 class Cluster(unittest.TestCase):
     MODEL = "echo"
     OPTIONS = "--echo-next-ms 5 --controllers 3"
-    # Training, reading documents and sending weights have a low priority, so other tests would starve them. Linux
-    # shares the processors among sessions first, so a cluster with much of that work gets a session of its own.
-    OWN_SESSION = False
 
     @classmethod
     def setUpClass(cls):
@@ -57,7 +54,7 @@ class Cluster(unittest.TestCase):
             line += ["--api-port", "0"]
         line += ["--dir", cls.folder / "cluster", "--ready-file", cls.file]
         variables = os.environ | echo_holds.environment(cls.folder)
-        cls.dev = subprocess.Popen(line, env=variables, stdout=subprocess.DEVNULL, start_new_session=cls.OWN_SESSION)
+        cls.dev = subprocess.Popen(line, env=variables, stdout=subprocess.DEVNULL)
         cls.addClassCleanup(cls.stop)
         until(lambda: cls.file.exists() or cls.dev.poll() is not None, seconds)
         assert cls.file.exists(), f"izar dev ended with {cls.dev.returncode}"

@@ -57,8 +57,6 @@ def strings(value):
 
 
 class Gate(routes.Hosting):
-    OWN_SESSION = True
-
     @classmethod
     def setUpClass(cls):
         super().setUpClass()

@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 from pathlib import Path
+from unittest import mock
 
 import openai
 from cluster import IZAR, ROOT, Cluster, until
@@ -19,7 +20,6 @@ TENANTS = (f"t{number}" for number in itertools.count())
 
 class Tenants(Cluster):
     OPTIONS = "--echo-next-ms 100"
-    OWN_SESSION = True
 
     def tenant(self, options=""):
         """A client of a new tenant, with its `project` and `key_id`."""
@@ -62,6 +62,11 @@ class Tenants(Cluster):
 
 
 class Shares(Tenants):
+    def restart(self):
+        self.stop()
+        self.start()
+        until(lambda: all(one["ready"] for one in self.izar("models list")["deployments"]))
+
     def test_a_third_tenant_tunes_beside_two_long_jobs_which_then_go_on(self):
         long = [(client, self.job(client)) for client in (self.tenant(), self.tenant())]
         for client, job in long:
@@ -84,6 +89,12 @@ class Shares(Tenants):
                     name = Path(f"/proc/{process}/task/{thread}/comm").read_text().strip()
                     found.add((name, os.sched_getscheduler(thread), os.getpriority(os.PRIO_PROCESS, thread)))
             return found
+
+        # The other tests run without priorities.
+        self.addCleanup(self.restart)
+        with mock.patch.dict(os.environ):
+            os.environ.pop("IZAR_TEST_EQUAL_PRIORITY", None)
+            self.restart()
 
         client, nice = self.tenant(), os.nice(0)
         self.job(client)

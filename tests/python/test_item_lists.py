@@ -18,7 +18,6 @@ def sha256(content: bytes) -> str:
 
 class Lists(Cluster):
     OPTIONS = "--controllers 1"
-    OWN_SESSION = True
 
     def knowledge(self, *words):
         return subprocess.run(

@@ -28,8 +28,6 @@ def segments(folder, store):
 
 
 class Knowledge(Cluster):
-    OWN_SESSION = True
-
     def test_documents_of_every_format_are_found_on_every_controller(self):
         key = self.change("keys create")
         client, other = self.openai(key), self.openai(key, at=1)

@@ -45,7 +45,6 @@ def spellings(count):
 
 class Numbers(Cluster):
     OPTIONS = ""
-    OWN_SESSION = True
 
     @classmethod
     def setUpClass(cls):

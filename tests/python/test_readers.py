@@ -37,8 +37,7 @@ class WithoutCluster(unittest.TestCase):
     def read(self, file: pathlib.Path, *options: str, **environment: str) -> subprocess.CompletedProcess[str]:
         line = [IZAR, "knowledge", "read", file, *options]
         variables = os.environ | environment
-        # The reader has a low priority: see `Cluster.OWN_SESSION`.
-        return subprocess.run(line, env=variables, capture_output=True, text=True, check=False, start_new_session=True)
+        return subprocess.run(line, env=variables, capture_output=True, text=True, check=False)
 
     def test_a_letter_says_the_same_in_every_format(self) -> None:
         for ending in ("doc", "rtf", "odt", "pdf"):

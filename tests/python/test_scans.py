@@ -44,7 +44,6 @@ def passages(client, file):
 
 
 class Scans(Cluster):
-    OWN_SESSION = True
     READ = ("The dose of Velotrin is 35 mg.", "eyes")
 
     @classmethod

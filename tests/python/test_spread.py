@@ -27,7 +27,6 @@ def write_model(folder):
 
 class Spread(Cluster):
     OPTIONS = "--controllers 1 --agents 2"
-    OWN_SESSION = True
 
     def ready_replicas(self, name):
         return next(one["ready"] for one in self.izar("models list")["deployments"] if one["name"] == name)
@@ -51,7 +50,6 @@ class Spread(Cluster):
 
 class FromStore(WithStore, Cluster):
     OPTIONS = "--controllers 1 --agents 1"
-    OWN_SESSION = True
 
     def test_a_controller_sends_pieces_of_a_file_that_only_the_store_has(self):
         model = write_model(self.folder)

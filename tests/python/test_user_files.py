@@ -11,7 +11,6 @@ from waiting import HANG_LIMIT_S
 
 class UserFiles(Cluster):
     OPTIONS = ""
-    OWN_SESSION = True
 
     def run_izar(self, *words):
         socket = self.config(0).with_name("admin.sock")

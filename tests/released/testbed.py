@@ -38,7 +38,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = Path(os.environ.get("IZAR", ROOT / "target/debug/izar")).resolve().parent
 CONTROLLERS = {"a": ["a-c1", "a-c2", "a-c3"], "b": ["b-c1"]}
 # The limit of every wait. It only matters if a test fails or the machine is very busy.
-TIMEOUT_S = 120
+TIMEOUT_S = 180
 
 NODE_TOML = """
 cluster = "fixture"

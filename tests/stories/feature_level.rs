@@ -5,7 +5,7 @@
 use izar_common::wire::level::NEWEST;
 use izar_tests::cli;
 use izar_tests::nodes::Site;
-use izar_tests::waiting::{SOON, until, until_true};
+use izar_tests::waiting::{until, until_true};
 use serde_json::{Value, json};
 
 const LIMIT: [&str; 5] = ["models", "set", "echo", "--max-answer-tokens", "5"];
@@ -17,7 +17,7 @@ fn level(site: &Site, controller: usize) -> Value {
 fn answer_tokens(site: &Site, key: &str, max_tokens: Option<u32>) -> Value {
     let messages = json!([{ "role": "user", "content": "Go on." }]);
     let body = json!({ "model": "echo", "messages": messages, "max_tokens": max_tokens });
-    let answer = until("an answer", SOON, || {
+    let answer = until("an answer", || {
         let answer = site
             .client(1, Some(key))
             .post("/v1/chat/completions", &body)?;
@@ -36,7 +36,7 @@ fn the_level_rises_only_when_the_last_hold_is_released() {
     std::fs::write(site.data("c3").join("hold-level"), "").unwrap();
     site.start_controllers();
     let admin = site.admin(1);
-    until_true("all but c3 to agree", SOON, || {
+    until_true("all but c3 to agree", || {
         let status = admin.status().unwrap();
         let agreed = [0, 1, 2].map(|at| status["members"][at]["program"]["level"].clone());
         agreed == [NEWEST, NEWEST, 1] && status["upgrade"]["held_by"] == json!(["c3"])
@@ -65,9 +65,7 @@ fn a_deployment_limits_its_answers_also_after_a_restore() {
     let admin = site.admin(1);
     admin.deploy_echo("echo", 1, 0, 1);
     let key = admin.create_key(&[]).unwrap();
-    until_true("the newest level", SOON, || {
-        level(&site, 1)["usable"] == NEWEST
-    });
+    until_true("the newest level", || level(&site, 1)["usable"] == NEWEST);
     admin.json(&LIMIT).unwrap();
     let lengths = [None, Some(3), Some(9)].map(|asked| answer_tokens(&site, &key, asked));
     assert_eq!(lengths, [5, 3, 5]);

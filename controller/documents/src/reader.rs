@@ -207,6 +207,7 @@ async fn run<E: From<Error>>(
         .arg0(PROGRAM)
         .arg(serde_json::to_string(&task).map_err(|error| Error::Process(error.into()))?)
         .env_clear()
+        .envs(std::env::vars_os().filter(|(name, _)| name == izar_common::priority::EQUAL_PRIORITY))
         .current_dir("/")
         .process_group(0)
         .stdin(Stdio::piped())
