@@ -46,10 +46,13 @@ class Sources(Ward):
         api, store = self.api, self.store
         file = add(api, store, ("formulary.pdf", formulary()), attributes={"state": "draft"})
         for page, drug in enumerate(DRUGS, 1):
+            # If the garbage collector closed the stream, it could do so inside the client's own lock.
+            with chat(api, store, drug, stream=True).parse() as stream:
+                first_chunk = next(stream)
             for source in (
                 api.vector_stores.search(store.id, query=drug, **BY_WORDS).data[0].to_dict(),
                 chat(api, store, drug).parse().sources[0],
-                next(chat(api, store, drug, stream=True).parse()).sources[0],
+                first_chunk.sources[0],
                 api.responses.retrieve(respond(api, store, drug).id).output[0].results[0].to_dict(),
             ):
                 facts = source["page"], source["attributes"], source["created_at"]
