@@ -266,6 +266,21 @@ class ThirdRestored(Third, Restored):
             self.assertEqual(response.status_code, 404, name)
 
 
+class ThirdHeld(Third, Unpacked):
+    def test_what_the_next_level_adds_is_refused_while_a_rollback_is_possible(self):
+        testbed, key = self.testbed, self.keys["research"]
+        for node in ("a-c1", "a-c2"):
+            (testbed.folder / node / "hold-level").touch()
+        testbed.start("a-c1", "a-c2")
+        testbed.wait_for_quorum("a-c1")
+        with self.assertRaisesRegex(Failure, "feature level"):
+            testbed.izar("keys create --operations documents")
+
+        job = testbed.api(key, f"GET /v1/fine_tuning/jobs/{self.ids['unfinished job']}")
+        body = {"model": job["model"], "training_file": job["training_file"], "validation_file": job["training_file"]}
+        self.assertIn("feature level 4", testbed.request(key, "POST /v1/fine_tuning/jobs", body).text)
+
+
 class Fourth:
     VERSION = "0.4.0"
     MODELS = (*Third.MODELS, "reverted")
