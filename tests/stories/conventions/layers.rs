@@ -18,15 +18,20 @@ const OFFLINE: &str = "audit/export backup bench/audit bench/filter filters hub 
 
 const ANY_DEPTH: u32 = u32::MAX;
 
+/// The direct dependencies decide, because those of a lower layer are lower still.
 #[test]
 fn a_crate_uses_only_the_layers_below_it() {
+    let trees = cargo_tree("", &["--workspace", "--depth=1", "--no-dedupe"]);
     for (folder, layers) in [("common", ""), ("controller", CONTROLLER), ("agent", AGENT)] {
         let order: Vec<&str> = COMMON.split(' ').chain(layers.split(' ')).collect();
         for path in crates().iter().filter(|path| path.starts_with(folder)) {
             let name = path.rsplit('/').next().unwrap();
             let place = order.iter().position(|layer| *layer == name);
             let below = &order[..place.unwrap_or_else(|| panic!("{path} has no layer"))];
-            for used in dependencies(path, ANY_DEPTH) {
+            let root = format!("({})", repository().join(path).display());
+            let is_own = |tree: &&str| tree.lines().next().unwrap().ends_with(&root);
+            let tree = trees.split("\n\n").find(is_own);
+            for used in packages_below(tree.unwrap_or_else(|| panic!("{path} has no tree"))) {
                 let layer = used.strip_prefix("izar-");
                 assert!(
                     layer.is_none_or(|layer| below.contains(&layer)),
@@ -101,16 +106,23 @@ fn crates() -> BTreeSet<&'static str> {
 
 /// The packages that the crate in a folder needs outside of its tests, at most `depth` steps away.
 fn dependencies(path: &str, depth: u32) -> BTreeSet<String> {
+    packages_below(&cargo_tree(path, &[&format!("--depth={depth}")]))
+}
+
+fn cargo_tree(path: &str, options: &[&str]) -> String {
     let tree = Command::new(env!("CARGO"))
         .args(["tree", "--locked", "--edges=normal", "--prefix=none"])
-        .arg(format!("--depth={depth}"))
+        .args(options)
         .current_dir(repository().join(path))
         .output()
         .unwrap();
     assert!(tree.status.success(), "{tree:?}");
+    String::from_utf8(tree.stdout).unwrap()
+}
 
+fn packages_below(tree: &str) -> BTreeSet<String> {
     // The first line is the crate itself.
-    let lines = str::from_utf8(&tree.stdout).unwrap().lines().skip(1);
+    let lines = tree.lines().skip(1);
     lines
         .filter_map(|line| Some(line.split_once(' ')?.0.to_owned()))
         .collect()
