@@ -28,4 +28,10 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/prepare
+      # Built dependencies and Python environments. An older cache still has most of them.
+      - uses: actions/cache@v4
+        with:
+          path: ~/.cache/izar-tests
+          key: izar-tests-${{ hashFiles('Cargo.*', 'vendor/**', '**/requirements.txt', 'tests/package-lock.json', 'tests/harness/**', 'tests/gpu/simulate', 'tests/gpu/simulator/Cargo.*', '.github/workflows/ci.yml') }}
+          restore-keys: izar-tests-
       - run: .ci/run

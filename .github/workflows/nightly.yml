@@ -44,6 +44,12 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/prepare
+      # What ci.yml has kept.
+      - uses: actions/cache/restore@v4
+        with:
+          path: ~/.cache/izar-tests
+          key: izar-tests-
+          restore-keys: izar-tests-
       - run: .ci/run --long "$SUITE"
         env:
           SUITE: ${{ matrix.suite }}

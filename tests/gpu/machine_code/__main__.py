@@ -1,7 +1,7 @@
 """Compiles Izar's kernels and Triton's for sm_80, counts their main loops, and fails beyond a bound.
 
     tests/gpu/run machine_code
-    tests/gpu/simulate target/gpu/bin/python -m machine_code [PART...]     # with tests/gpu in PYTHONPATH
+    tests/gpu/simulate target/triton/bin/python -m machine_code [PART...]     # with tests/gpu in PYTHONPATH
 
 A warp issues one instruction at a time, so whatever a loop does beside its `mma` can keep the tensor cores waiting.
 The figure is the instructions of one pass through the main loop, divided by its useful `mma`: those of 16 x 8 x 16
