@@ -1,7 +1,7 @@
 """Counts what one layer of some real models asks of a simulated A100, and fails if a target is missed.
 
     tests/gpu/run counts
-    tests/gpu/simulate target/gpu/bin/python tests/gpu/counts.py [--kernels] [MODEL...]
+    tests/gpu/simulate target/python/bin/python tests/gpu/counts.py [--kernels] [MODEL...]
 
 The steps decode 1 to 128 streams of about 4,096 tokens (or CONTEXT), or add 512 tokens to one of them. Of a split
 model, the first card counts, without NCCL's own work. Experts and sparse keys are chosen at random. KERNELS=portable

@@ -1,7 +1,7 @@
 """Counts how often a draw, or the indexer's choice, reads its row on a simulated A100. Fails beyond eight times.
 
     tests/gpu/run counts
-    tests/gpu/simulate target/gpu/bin/python tests/gpu/draws.py
+    tests/gpu/simulate target/python/bin/python tests/gpu/draws.py
 
 Every sector that the kernel loads counts, whether a cache has it or not, and also those of masks and penalties.
 """

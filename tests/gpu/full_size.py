@@ -1,7 +1,7 @@
 """Runs DeepSeek's models at their published sizes on simulated A100-80GB cards, without their arithmetic.
 
     tests/gpu/run full_size
-    tests/gpu/simulate target/gpu/bin/python tests/gpu/full_size.py [--against PROGRAM] [DEPLOYMENT...]
+    tests/gpu/simulate target/python/bin/python tests/gpu/full_size.py [--against PROGRAM] [DEPLOYMENT...]
 
 A worker's engine starts, computes prompts, fills its batch and reaches its longest context. A dense model then serves
 adapters. It fails unless every card always has 1 GiB free, less the adapters' budget, and the weights, the cache and

@@ -105,13 +105,13 @@ impl Follower {
         if self.device == Device::Cpu {
             return on_this_thread(Mode::Follow(self.guide.clone(), rows.into()), step);
         }
-        #[cfg(feature = "wgpu-tests")]
+        #[cfg(feature = "cuda-tests")]
         crate::cuda::choices::prepare(&self.guide, rows);
         step()
     }
 }
 
-#[cfg(feature = "wgpu-tests")]
+#[cfg(feature = "cuda-tests")]
 impl Drop for Follower {
     fn drop(&mut self) {
         if self.device != Device::Cpu {

@@ -26,7 +26,7 @@ mod cache;
 mod card;
 #[cfg(feature = "gpu")]
 pub mod check;
-#[cfg(feature = "wgpu-tests")]
+#[cfg(feature = "cuda-tests")]
 pub(crate) mod choices;
 #[cfg(feature = "cuda")]
 mod compiled;

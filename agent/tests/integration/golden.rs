@@ -6,7 +6,7 @@
 //! and with Burn's own operations; continuations also run through the engine. `IZAR_GOLDEN` can
 //! name another folder with such checkpoints. `card` does the same with the kernels for cards.
 
-#[cfg(feature = "wgpu-tests")]
+#[cfg(feature = "cuda-tests")]
 pub mod card;
 mod images;
 mod memory;

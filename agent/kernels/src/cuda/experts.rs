@@ -82,7 +82,7 @@ impl Experts {
         tokens: Option<&Buffer>,
         residual: Tensor<2>,
     ) -> Tensor<2> {
-        #[cfg(feature = "wgpu-tests")]
+        #[cfg(feature = "cuda-tests")]
         let logits = super::choices::settle(&self.card, crate::choices::Chooser::Router, logits);
         let Some([gate_up, down]) = &self.stacks else {
             return residual;

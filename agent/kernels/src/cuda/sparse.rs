@@ -37,7 +37,7 @@ impl Cache {
             false => self.score_portably(&queries, &weights, keys, &scores),
         }
         let scores = card.wrap(scores, [keys.rows, most]);
-        #[cfg(feature = "wgpu-tests")]
+        #[cfg(feature = "cuda-tests")]
         let scores = super::choices::settle(card, crate::choices::Chooser::Indexer, scores);
         scores
     }
