@@ -40,7 +40,9 @@ UNKNOWN_RELEASE_BUILD_S = 3600
 CARGO_CONFIG = ".cargo/config.toml"
 
 # These variables bring in another build, or change what the tests do.
-OVERRIDES = re.compile(r"IZAR(_.*)?|CARGO_(BUILD_)?TARGET_DIR|PYTEST_ADDOPTS|ACCEPTANCE|FAULTS|FROM_DISK")
+OVERRIDES = re.compile(
+    r"IZAR(_(?!TEST_CACHE$).*)?|CARGO_(BUILD_)?TARGET_DIR|PYTEST_ADDOPTS|ACCEPTANCE|FAULTS|FROM_DISK"
+)
 CARGO_FINISHED = re.compile(r"Finished `.+` profile .* in (?:(\d+)m )?([\d.]+)s")
 CARGO_COMPILED_IZAR = re.compile(r"(Compiling|Checking) izar\b")
 
@@ -118,7 +120,8 @@ def show_outdated(pieces: list[str]) -> None:
     print(*turns, sep="\n")
     tests_min = math.ceil(sum(turn.tests_s for turn in turns) / 60)
     builds_min = math.ceil(sum(turn.build_s for turn in turns) / 60)
-    print(f"\n{len(turns)} of {len(pieces)} pieces are outdated: {tests_min} min of tests, {builds_min} min of builds")
+    cost = f"{tests_min} min of tests, and at most {builds_min} min of builds"
+    print(f"\n{len(turns)} of {len(pieces)} pieces are outdated: {cost}")
     print("Times are those of earlier passes, and ~ marks an estimate. Pieces that share a build pay for it only once.")
 
 

@@ -52,7 +52,7 @@ class Changed(test_run.Repository):
         listing = self.shell("sed -i 's/^cut.a:/& .cargo/' .ci/inputs.txt; .ci/run --changed")
         self.assertRegex(listing, r"cut/a +allow +390 s +\(tests +90, build +~300\) +passed at 0123456789ab")
         self.assertRegex(listing, r"cut/b +allow +600 s +\(tests +~600, build +0\) +no recorded pass")
-        self.assertIn("4 of 4 pieces are outdated: 22 min of tests, 65 min of builds", listing)
+        self.assertIn("4 of 4 pieces are outdated: 22 min of tests, and at most 65 min of builds", listing)
         self.assertNotIn("==", listing)
 
     def test_only_outdated_pieces_run_and_then_none_is_left(self) -> None:

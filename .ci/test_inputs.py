@@ -60,7 +60,7 @@ class Changes(unittest.TestCase):
 
     def test_the_suites_outdate_all_and_the_bookkeeping_none(self) -> None:
         self.assertEqual(outdated_by(".ci/suites.sh"), PIECES)
-        for path in (".ci/inputs.*", ".ci/passes.*", ".ci/run", ".ci/test_*", ".github", "tests/quick"):
+        for path in (".ci/inputs.*", ".ci/passes.*", ".ci/default-suites.sh", ".ci/test_*", ".github", "tests/quick"):
             self.assertEqual(outdated_by(path), set(), path)
 
 

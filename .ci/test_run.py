@@ -164,7 +164,7 @@ class RealSuites(unittest.TestCase):
 
     def test_the_list_names_every_suite_as_the_nightly_workflow_reads_it(self):
         listed = subprocess.check_output(".ci/run --list | cut -d: -f2", shell=True, cwd=ROOT, text=True)
-        defined = re.findall(r"(?m)^suite_(\w+)", (ROOT / ".ci/suites.sh").read_text())
+        defined = re.findall(r"(?m)^suite_(\w+)", "".join(map(Path.read_text, ROOT.glob(".ci/*suites.sh"))))
         self.assertCountEqual(listed.replace("-", "_").split(), defined)
 
     def test_every_recorded_piece_exists(self):

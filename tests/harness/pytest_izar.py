@@ -1,14 +1,15 @@
 """A pytest plugin that orders the classes of tests, isolates them, and reports skips to tests/run."""
 
 import contextlib
+import gc
 import os
 import subprocess
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
 
 import pytest
+from durations import group_of, read_longest
 
 # These modules compute for minutes, or lower the cluster's timeouts. Only `tests/run slow` runs them.
 ALONE = {"test_hospital", "test_limits"}
@@ -33,13 +34,18 @@ DOWNLOADS = {
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     # A class runs in the module that defines it, not in those that import it.
     items[:] = [item for item in items if not item.cls or item.cls.__module__ == item.module.__name__]
-    # A worker reserves its next class when it has two tests left. Classes of one or two long tests would queue up
-    # behind each other at the end of the run, so they come first.
-    sizes = Counter(item.parent for item in items)
-    items.sort(key=lambda item: sizes[item.parent] > 2)
+    seconds = read_longest()
+    items.sort(key=lambda item: -seconds.get(group_of(item.nodeid), 0))
     for item in items:
+        item.add_marker(pytest.mark.xdist_group(group_of(item.nodeid)))
         if item.path.stem in ALONE:
             item.add_marker("alone")
+
+
+def pytest_collection_finish() -> None:
+    # The client libraries' types are most of the heap, and every full collection would visit them again.
+    gc.freeze()
+    gc.set_threshold(50_000)
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -1,6 +1,7 @@
 """Runs a copy of tests/run, with stand-ins for the compilers, package managers and test programs.
 
-The stand-ins report 1 quick test, 10 for each call of Cargo, and 100 for each call of pytest.
+The stand-ins report 1 quick test, 10 for each call of `cargo test`, 20 for cargo-nextest, 100 for pytest, and 1000 for
+the stories that run alone.
 """
 
 import shutil
@@ -9,11 +10,13 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from dev import ROOT, TIMEOUT_S
+ROOT = Path(__file__).resolve().parents[1]
+# Only ends a hang.
+TIMEOUT_S = 180
 
-STAND_INS = "apt-get cargo cc df id izar npm python3 rustc update-rc.d"
-REAL = """awk bash cat cmp comm cp cut dirname du env find flock grep install ln mkdir mktemp realpath rm sed sort stat
-tail tee touch"""
+STAND_INS = "apt-get cargo cc df id izar npm nproc python3 rustc update-rc.d"
+REAL = """awk bash cat cmp comm cp cut dirname du env find flock grep install ln mkdir mktemp realpath rm sed
+sha256sum sleep sort stat tail tee touch"""
 SLOW = "[both]\nrust first::\npython test_a.py\n\n[stories]\n# A comment.\nrust second::\n[alone]\npython test_b.py\n"
 BOOT = "etc/systemd/system/multi-user.target.wants"
 
@@ -31,7 +34,7 @@ class Runner(unittest.TestCase):
         for folder in ("bin", "usr/sbin", "etc/rc2.d", BOOT):
             (self.root / folder).mkdir(parents=True)
         for name in STAND_INS.split():
-            (self.root / "bin" / name).symlink_to(ROOT / "tests/quick/stand_in.sh")
+            (self.root / "bin" / name).symlink_to(ROOT / ".ci/stand_in.sh")
         for name in REAL.split():
             (self.root / "bin" / name).symlink_to(shutil.which(name))
 
@@ -60,18 +63,36 @@ class Runner(unittest.TestCase):
         self.assertNotRegex(self.calls, "(?m)^(cargo|rustc)")
 
     def test_all_is_the_quick_tests_and_the_rest(self):
-        self.assertIn("\n111 passed", self.run_tests("--strict all"))
-        self.assertIn("\n110 passed", self.run_tests("--strict rest"))
-        self.assertIn("--workspace -- --skip=first:: --skip=second::\n", self.calls)
-        self.assertIn("--deselect=tests/python/test_a.py --deselect=tests/python/test_b.py\n", self.calls)
+        self.assertIn("\n1111 passed", self.run_tests("--strict all"))
+        self.assertIn("\n1110 passed", self.run_tests("--strict rest"))
+        self.assertIn("--workspace -- --skip=first:: --skip=second:: --skip=alone::\n", self.calls)
+        self.assertIn("--workspace -- --skip=first:: --skip=second:: alone::\n", self.calls)
+        self.assertIn("guides.py --deselect=tests/python/test_a.py --deselect=tests/python/test_b.py\n", self.calls)
+
+    def test_rust_and_python_run_side_by_side_and_the_exclusive_stories_after_both(self):
+        self.assertIn("pytest ended\ntest result: ok. 1000 passed", self.run_tests("rest", MEET="1"))
+
+    def test_nextest_runs_the_same_tests_where_it_is_installed(self):
+        self.assertIn("\n140 passed", self.run_tests("rest", NEXTEST="1"))
+        self.assertIn(" -- --skip first:: --skip second:: --skip alone::\n", self.calls)
+        self.assertIn(" -- --skip first:: --skip second:: alone::\n", self.calls)
+        self.assertIn("\n100 passed", self.run_tests("rest", 1, NEXTEST="1", FAILING="nextest run"))
+        self.assertIn("\n10 passed", self.run_tests("rust -p izar-state -- --nocapture", NEXTEST="1"))
+
+    def test_the_size_of_the_pool_follows_the_cores_unless_it_is_given(self):
+        for variables, threads in (({"CORES": "1"}, 2), ({"CORES": "64"}, 12), ({"RUST_TEST_THREADS": "7"}, 7)):
+            self.run_tests("rest", NEXTEST="1", **variables)
+            self.assertIn(f" --test-threads {threads} ", self.calls)
+            self.assertIn(f" --numprocesses {threads} ", self.calls)
+        self.assertIn("must be a number", self.run_tests("rest", 1, RUST_TEST_THREADS="many"))
 
     def test_a_failure_of_any_kind_fails_the_run_but_does_not_end_it(self):
-        for failing, passed in (("unittest", 110), ("cargo test", 101), ("pytest", 11)):
+        for failing, passed in (("unittest", 1110), ("skip=alone", 1101), (" alone::", 111), ("pytest", 1011)):
             self.assertIn(f"\n{passed} passed", self.run_tests("all", 1, FAILING=failing))
 
     def test_a_piece_runs_only_its_own_lines(self):
         self.assertIn("\n110 passed", self.run_tests("slow both"))
-        self.assertRegex(self.calls, r"(?s) -- first::\n.* 5 tests/python/test_a.py\n$")
+        self.assertRegex(self.calls, r"(?s) -- first::\n.* 4 tests/python/test_a.py\n")
         self.assertIn("\n10 passed", self.run_tests("slow stories"))
         self.assertIn(" -- second::\n", self.calls)
         self.assertIn("\n100 passed", self.run_tests("slow alone", FAILING="not alone", EXIT_CODE="5"))
@@ -84,7 +105,7 @@ class Runner(unittest.TestCase):
         self.assertIn("tests/run [--strict] all", usage)
         for words in ("everything", "all --strict", "slow both stories"):
             self.assertEqual(self.run_tests(words, 2), f"unknown arguments '{words}'\n{usage}")
-            self.assertEqual(self.calls, "")
+            self.assertEqual(self.calls, "nproc \n")
 
     def test_arguments_build_and_install_only_what_they_name(self):
         self.assertRegex(self.run_tests("rust --test stories backup::"), "run: sudo apt-get install .*nginx")
@@ -105,10 +126,10 @@ class Runner(unittest.TestCase):
 
     def test_a_missing_source_is_tried_once_and_fails_only_a_strict_run(self):
         for name, failing, needs, passed in (
-            ("apt", "apt-get", "", 111),
-            ("PyPI", "pip install", "python", 11),
-            ("npm", "npm ci", "npm", 111),
-            ("model hub", "https:", "smollm2", 111),
+            ("apt", "apt-get", "", 1111),
+            ("PyPI", "pip install", "python", 1011),
+            ("npm", "npm ci", "npm", 1111),
+            ("model hub", "https:", "smollm2", 1111),
         ):
             with self.subTest(name):
                 output = self.run_tests("all", FAILING=failing, NEEDS=needs)
@@ -135,4 +156,4 @@ class Runner(unittest.TestCase):
             for words in ("", "all"):
                 with self.subTest(words, **variables):
                     self.assertRegex(self.run_tests(words, 1, **variables), f"^{message}.*\n$")
-                    self.assertNotRegex(self.calls, r"cargo build|apt-get|\bpip")
+                    self.assertNotRegex(self.calls, r"cargo build|cached-cargo|apt-get|\bpip")
