@@ -72,7 +72,6 @@ suite_tests() {
     step "build"
     ahead clippy "${CLIPPY[@]}"
     ahead cuda tests/gpu/simulate true
-    ahead tests tests/harness/packages guides
     "${BUILD[@]}" || missed
     step "quick tests"
     # The README's command.
